@@ -62,6 +62,22 @@ $(ROCKSDB_LIB): | setup
 	scripts/download.sh rocksdb $(ROCKSDB_VERSION) $@
 endif
 
+# The same holds for librdkafka and LIBRDKAFKA=source; it compiles for about three minutes of CPU time. The download
+# includes a Cargo configuration that links the prebuilt library instead of running the binding's build script. If the
+# download fails, that file is missing, so Cargo compiles librdkafka, and the next `make` tries the download again.
+LIBRDKAFKA ?= $(if $(filter reference,$(PROFILE)),source,$(if $(filter x86_64-unknown-linux-gnu,$(HOST)),ready-made,source))
+LIBRDKAFKA_VERSION := $(shell sed -n '/^name = "rdkafka-sys"/{n;s/.*+\(.*\)"/\1/p;}' Cargo.lock)
+ifeq ($(LIBRDKAFKA),ready-made)
+LIBRDKAFKA_CONFIG := $(TARGET)/librdkafka-$(LIBRDKAFKA_VERSION)/cargo.toml
+# Expanded in a recipe, after the download. `wildcard` would use a directory listing that make has cached before it.
+WITH_LIBRDKAFKA = $(shell [ -f $(LIBRDKAFKA_CONFIG) ] && echo --config $(LIBRDKAFKA_CONFIG))
+
+$(LIBRDKAFKA_CONFIG): | setup
+	scripts/download.sh librdkafka $(LIBRDKAFKA_VERSION) $(@D)
+else ifneq ($(LIBRDKAFKA),source)
+$(error LIBRDKAFKA must be ready-made or source)
+endif
+
 # Compile only the drivers of the selected systems.
 comma := ,
 # Remote clusters need the same client as walrus-kafka, and no broker.
@@ -84,7 +100,7 @@ PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
 QUOTED := $(filter reference,$(PROFILE))
 TUNED  = RUSTFLAGS="-C target-cpu=native" CARGO_TARGET_DIR=$(NATIVE) cargo
 HARNESS = $(if $(QUOTED),$(NATIVE)/release,$(TARGET)/measure)/harness
-ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-drivers --exclude walrus-harness --exclude walrus-worker
+ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-benches --exclude walrus-drivers --exclude walrus-harness --exclude walrus-worker
 # The slow tests mostly wait for timeouts, and each cluster has loopback addresses of its own.
 SLOW_THREADS ?= 4
 DRIVER_FEATURES = walrus-drivers/kafka,walrus-drivers/rocksdb,walrus-drivers/upstream$(if $(TLS),$(comma)walrus-drivers/tls)
@@ -121,7 +137,7 @@ help: ## Show this list
 	  /^[a-z-]+:.*## / {printf "  make %-19s %s\n", $$1, $$2}' Makefile
 
 setup: ## Install what the benchmark needs besides Rust, or print the command that does
-	@SYSTEMS=$(or $(BUILT),all) ROCKSDB=$(ROCKSDB) TLS=$(if $(TLS),1) scripts/setup.sh
+	@SYSTEMS=$(or $(BUILT),all) ROCKSDB=$(ROCKSDB) LIBRDKAFKA=$(LIBRDKAFKA) TLS=$(if $(TLS),1) scripts/setup.sh
 
 build: ## Build walrus and walrus-cli in target/release (needs only Rust)
 	$(PLAIN) build --release
@@ -183,15 +199,15 @@ test-tla:
 
 # `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need calls of their own. These
 # select the same packages and profile, and therefore check few dependencies again.
-lint: $(ROCKSDB_LIB) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
+lint: $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
 	cargo fmt --all --check
 	python3 scripts/check_words.py
 	python3 interop/conformance/page.py --check
 	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
 	cargo deny check licenses bans sources
-	$(PLAIN) clippy --profile measure --workspace --all-targets -- -D warnings
-	$(PLAIN) clippy --profile measure --workspace --test metadata --test cluster -- -D warnings
-	$(PLAIN) clippy --profile measure --workspace --features walrus-engine/sim --lib --test sim -- -D warnings
+	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --all-targets -- -D warnings
+	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --test metadata --test cluster -- -D warnings
+	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --features walrus-engine/sim --lib --test sim -- -D warnings
 
 # The measurements, the power cuts and the soak test have targets of their own.
 cluster-test: ## Run the cluster scenarios, including the long ones (SECURE=1; network partitions need root)
@@ -329,14 +345,14 @@ test-kafka-image: ## Build and run the replacement for apache/kafka, or use BINA
 	cd examples/testcontainers && mvn -q -B test
 
 test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB (TLS=1 adds the tests over TLS)
-	$(PLAIN) test --profile measure -p walrus-drivers --features $(DRIVER_FEATURES)
+	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-drivers --features $(DRIVER_FEATURES)
 
 test-harness: setup harness ## Test the benchmark harness
-	$(PLAIN) test --profile measure -p walrus-harness -p walrus-worker
+	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-harness -p walrus-worker
 
 # Two calls would build the dependencies twice, with different features.
 test-benchmark: setup harness ## Run both of the above with one build
-	$(PLAIN) test --profile measure -p walrus-drivers -p walrus-harness -p walrus-worker --features $(DRIVER_FEATURES)
+	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-drivers -p walrus-harness -p walrus-worker --features $(DRIVER_FEATURES)
 
 ##@ Find bugs: simulation, model checking and fault injection
 
@@ -378,7 +394,7 @@ mutants: ## Test the tests with random bugs in the lines changed SINCE=<revision
 	python3 scripts/mutants.py --since $(or $(SINCE),$(error since which revision? make mutants SINCE=main)) \
 	  --work $(TARGET)/mutants $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AGAIN),--again)
 
-# Two stacked file systems ensure that only fsynced data survives a cut. See faults/src/machine.rs.
+# Two stacked file systems ensure that only fsynced data survives a cut. See engine/crates/faults/src/machine.rs.
 power-cuts: needs-root ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
 	CUTS=$(CUTS) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
 
@@ -421,10 +437,10 @@ probe: | setup
 
 # The baseline needs its own target directory: in a shared one, cargo treats two checkouts of a package as the same
 # package and may leave the wrong binary behind.
-bench-baseline: build ## Compare the broker with revision REV in nine interleaved pairs per row
+bench-baseline: build $(LIBRDKAFKA_CONFIG) ## Compare the broker with revision REV in nine interleaved pairs per row
 	mkdir -p $(BASELINE) && git archive $(REV) | tar -x -C $(BASELINE)
 	cd $(BASELINE) && CARGO_TARGET_DIR=$(BASELINE)/target cargo build --release --bin walrus
-	$(PLAIN) build --profile measure -p walrus-harness --no-default-features --features kafka
+	$(PLAIN) build $(WITH_LIBRDKAFKA) --profile measure -p walrus-harness --no-default-features --features kafka
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
 
@@ -442,7 +458,7 @@ measure-tiering: build seaweedfs ## Measure what tiered storage costs, or ONLY=c
 	$(VENV)/python interop/tiered_costs/run.py --walrus $(TARGET)/release/walrus --work $(WORK) $(if $(ONLY),--only $(ONLY))
 
 bench-micro: ## Run the engine's micro-benchmarks
-	$(PLAIN) bench -p walrus-engine
+	$(PLAIN) bench -p walrus-benches
 
 # Each measurement is a module of engine/tests/cluster/measurements, whose comment lists its options.
 MEASUREMENTS := idle many_segments raft_entries rollover_pause starved
@@ -452,13 +468,13 @@ measure: ## Measure a cluster: NAME=idle, many_segments, raft_entries, rollover_
 # Kafka's jars are downloaded during the build. If that fails, the harness reports Kafka as missing.
 WITH_JARS = $(if $(call chosen,kafka),scripts/download.sh kafka $(if $(TIERED),tiered) & trap wait EXIT;)
 # The harness runs the broker binary that it finds in its own directory.
-harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) | setup
+harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) $(if $(filter kafka,$(FEATURES)),$(LIBRDKAFKA_CONFIG)) | setup
 ifneq ($(QUOTED),)
 	$(if $(BOOTSTRAP),,$(PLAIN) build --release --bin walrus)
-	$(WITH_JARS) $(TUNED) build --release -p walrus-harness --no-default-features --features "png $(FEATURES)"
+	$(WITH_JARS) $(TUNED) build $(WITH_LIBRDKAFKA) --release -p walrus-harness --no-default-features --features "png $(FEATURES)"
 	$(if $(BOOTSTRAP),,@cp $(TARGET)/release/walrus $(NATIVE)/release/walrus)
 else
-	$(WITH_JARS) $(PLAIN) build --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS), walrus-engine/security)$(if $(TIERED), walrus-engine/remote-storage)")
+	$(WITH_JARS) $(PLAIN) build $(WITH_LIBRDKAFKA) --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS), walrus-engine/security)$(if $(TIERED), walrus-engine/remote-storage)")
 endif
 
 publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html

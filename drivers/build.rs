@@ -10,10 +10,14 @@ use std::path::Path;
 fn main() {
     println!("cargo::rerun-if-changed=systems");
     list_systems();
+    // The rpaths let the tests find the prebuilt libraries at run time.
+    println!("cargo::rerun-if-env-changed=LIBRDKAFKA_LIB_DIR");
+    if let (Ok(dir), Ok(_)) = (var("LIBRDKAFKA_LIB_DIR"), var("CARGO_FEATURE_KAFKA")) {
+        println!("cargo::rustc-link-arg=-Wl,-rpath,{dir}");
+    }
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     let is_ready_made = ["CARGO_FEATURE_ROCKSDB", "ROCKSDB_LIB_DIR"].iter().all(|name| var(name).is_ok());
     if is_ready_made {
-        // Lets the tests find the library at run time.
         println!("cargo::rustc-link-arg=-Wl,-rpath,{}", var("ROCKSDB_LIB_DIR").unwrap_or_default());
     }
     if is_ready_made && var("CARGO_CFG_TARGET_ARCH").as_deref() == Ok("x86_64") {

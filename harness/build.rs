@@ -1,10 +1,14 @@
-//! Adds the directory of a prebuilt `RocksDB` library to the rpath, so that the binary runs without `LD_LIBRARY_PATH`.
+//! Adds the directories of the prebuilt libraries to the rpath, so that the binary runs without `LD_LIBRARY_PATH`.
 
 use std::env::var;
 
 fn main() {
-    println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
-    if let (Ok(dir), Ok(_)) = (var("ROCKSDB_LIB_DIR"), var("CARGO_FEATURE_ROCKSDB")) {
-        println!("cargo::rustc-link-arg=-Wl,-rpath,{dir}");
+    for (feature, library_dir) in
+        [("CARGO_FEATURE_ROCKSDB", "ROCKSDB_LIB_DIR"), ("CARGO_FEATURE_KAFKA", "LIBRDKAFKA_LIB_DIR")]
+    {
+        println!("cargo::rerun-if-env-changed={library_dir}");
+        if let (Ok(dir), Ok(_)) = (var(library_dir), var(feature)) {
+            println!("cargo::rustc-link-arg=-Wl,-rpath,{dir}");
+        }
     }
 }

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Checks the benchmark's dependencies other than Rust. Installs missing ones if it runs as root with apt, and otherwise
 # prints the command to run. `SYSTEMS=walrus,kafka` needs fewer packages, and `SYSTEMS=nats` also runs that system's
-# install.sh. `TLS=1` adds what librdkafka needs for TLS.
+# install.sh. `TLS=1` adds the headers of OpenSSL. `LIBRDKAFKA=ready-made` omits the C++ compiler for that library.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 systems=${SYSTEMS:-all}
 needs() { [[ $systems == all || ",$systems," == *",$1,"* ]]; }
-# Succeeds if a selected system speaks the Kafka protocol, whose client is compiled from C and C++.
+# Succeeds if a selected system speaks the Kafka protocol, and therefore needs librdkafka.
 speaks_kafka() {
     local name
-    needs walrus-kafka && return
+    { needs walrus-kafka || needs kafka || needs kafka-java; } && return
     for name in ${systems//,/ }; do
         grep -qs '^protocol = "kafka"' "drivers/systems/$name/system.toml" && return
     done
@@ -58,14 +58,13 @@ want() { # want COMMAND PACKAGE…
 want cc gcc libc6-dev
 want make make
 if needs kafka || needs kafka-java; then
-    want g++ g++
     # Newer releases no longer have JDK 17, and the default JDK of older ones is too old for Kafka.
     jdk=default-jdk-headless
     grep -Eqs '^VERSION_CODENAME=(bullseye|focal|jammy)$' /etc/os-release && jdk=openjdk-17-jdk-headless
     want javac "$jdk"
     want mvn maven
 fi
-if speaks_kafka; then
+if [ "${LIBRDKAFKA:-}" != ready-made ] && speaks_kafka; then
     want g++ g++
 fi
 if [ -n "${TLS:-}" ]; then

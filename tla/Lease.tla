@@ -162,7 +162,7 @@ ApplyEntry(b) ==
   /\ UNCHANGED <<term, lead, ready, pend, wait, lease, badAck, reassigns, restarts, calm>>
 
 ---------------------------------------------------------------------------
-\* The broker's side (engine/crates/metadata/src/lease/)
+\* The broker's side (engine/crates/raft/src/lease/)
 
 \* b requests a lease from n. The age of msg[b][n] is the time on b's clock since the request was sent. Its stages:
 \*   "sent"       in transit, or waiting at n for a quorum round

@@ -107,7 +107,7 @@ Commits(n) ==
     /\ UNCHANGED <<gen, log, term, leads, losses, leaving>>
 
 ----------------------------------------------------------------------------
-\* Membership changes (engine/crates/metadata/src/controller/voters/)
+\* Membership changes (engine/crates/raft/src/controller/voters/)
 
 \* The target voters: every node that stays, under its current id once it has caught up, and under its old id until
 \* then.

@@ -141,7 +141,7 @@ Propose(n, from, to) ==
 AbandonProposals(n) == flight' = {[c EXCEPT !.awaited = @ /\ c.by # n] : c \in flight}
 
 ----------------------------------------------------------------------------
-\* Repair (engine/src/log/lifecycle/repair/)
+\* Repair (engine/crates/lifecycle/src/repair/)
 
 \* A node fetches records if it is in the replica set and lacks some, or if it could add a replica to an
 \* under-replicated segment. It gets what its source has, which may be partial.
@@ -171,7 +171,7 @@ Discards(n) ==
     /\ UNCHANGED <<metas, view, flight, disk, goal, faultEffects, faults>>
 
 ----------------------------------------------------------------------------
-\* Decommissioning (engine/src/log/lifecycle/decommission.rs)
+\* Decommissioning (engine/crates/lifecycle/src/decommission.rs)
 
 \* An operator decommissions a node. The model requires that at least W nodes stay.
 Leaves(n) ==

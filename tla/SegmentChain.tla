@@ -191,7 +191,7 @@ Restart(n) ==
   /\ UNCHANGED <<flight, incarnation, seg, high, rd, sus, seeker, stale>>
 
 ---------------------------------------------------------------------------
-\* The leader of a segment (engine/src/log/append/mod.rs)
+\* The leader of a segment (engine/crates/partitions/src/append/mod.rs)
 
 Segs == 1..(MaxSegments + MaxCrashes + MaxSuspicions)   \* TypeOK makes sure that there are never more
 Led(s) == s <= Len(seg) /\ seg[s].by # NoProcess \* by a live process: a crash resets `by`
@@ -259,7 +259,7 @@ Leave(s) == LET n == Ldr(s) IN
   /\ UNCHANGED <<Local, flight, high>>
 
 ---------------------------------------------------------------------------
-\* Failover (engine/src/log/lifecycle/recovery/ and engine/crates/metadata/src/controller/)
+\* Failover (engine/crates/lifecycle/src/recovery/ and engine/crates/raft/src/controller/)
 
 Holder(g) == IF g.st = "Open" THEN g.ldr ELSE g.rec   \* the process responsible for the segment
 
@@ -302,8 +302,8 @@ Recover(n) ==
      /\ UNCHANGED <<Local, high>>
 
 ---------------------------------------------------------------------------
-\* The reader group's GET cursor, owned by the leader of the open segment (engine/src/cursors/), and FETCH
-\* (engine/src/log/read/)
+\* The reader group's GET cursor, owned by the leader of the open segment (engine/crates/partitions/src/cursors/), and FETCH
+\* (engine/crates/partitions/src/read/)
 
 \* GET delivers the record at the cursor if it is committed, unless the cursor is too far ahead of its durable position
 \* (then the code answers NotReady).

@@ -1,6 +1,6 @@
 //! Per-record cost of the text protocol: framing and parsing in the broker, encoding and reply handling in the client.
 //!
-//! Run with `cargo bench -p walrus-engine --bench protocol`.
+//! Run with `cargo bench -p walrus-benches --bench protocol`.
 
 use std::hint::black_box;
 

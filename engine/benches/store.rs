@@ -1,7 +1,7 @@
 //! Per-record cost of the store: appends (including the checksum and the write to the page cache), reads, the recovery
 //! scan of an open segment, and the checksum alone.
 //!
-//! Run with `cargo bench -p walrus-engine --bench store`.
+//! Run with `cargo bench -p walrus-benches --bench store`.
 
 use std::hint::black_box;
 use std::path::Path;

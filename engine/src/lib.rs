@@ -1,33 +1,17 @@
-//! Walrus: a Kafka-compatible distributed log.
+//! Walrus: a Kafka-compatible distributed log. This crate assembles a node from the crates in `engine/crates`.
 //!
 //! ```text
-//! write   client ──▶ server ──▶ log::append ──▶ store::Segment ──▶ disk
-//!                                                    └─▶ log::replication ═══▶ followers ──▶ their stores
-//! ack     client ◀── server ◀── high watermark ◀── stored by a majority ◀══════════┘
-//! read    client ──▶ server ──▶ broker ──▶ cursors ──▶ log::read ──▶ store, on this node or another
+//! write   client ──▶ server ──▶ partitions::append ──▶ store::Segment ──▶ disk
+//!                                                          └─▶ partitions::replication ═══▶ followers
+//! ack     client ◀── server ◀── high watermark ◀── stored by a majority ◀═════════════════════┘
+//! read    client ──▶ server ──▶ broker ──▶ partitions::read ──▶ store, on this node or another
 //! ```
 //!
 //! Raft replicates only the metadata: the segments of each partition, and the leader and replicas of each segment.
-//! `log::lifecycle` brings this node in line with that metadata. [`node`] starts and stops all the parts.
+//! `walrus-lifecycle` brings this node in line with that metadata. [`node`] starts and stops all the parts, [`admin`]
+//! serves the console and the metrics, and [`tools`] works on the data directory of a stopped node.
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation does not use the thread shutdown code"))]
 
-pub mod access;
 pub mod admin;
-pub mod broker;
-pub mod budget;
-pub mod config;
-pub mod connection_number;
-pub mod context;
-pub mod coordinators;
-pub mod cursors;
-pub mod error;
-pub mod log;
-pub mod logging;
-pub mod memory;
-pub mod metrics;
 pub mod node;
-pub mod owners;
-pub mod server;
-pub mod shutdown;
-pub mod status;
 pub mod tools;

@@ -4,10 +4,10 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{Command, FromArgMatches, Subcommand};
-use walrus_engine::broker::Security;
-use walrus_engine::broker::settings::defaults;
+use walrus_broker::Security;
+use walrus_broker::settings::defaults;
+use walrus_engine::node;
 use walrus_engine::tools::Tool;
-use walrus_engine::{config, logging, node};
 
 /// The exit code for an invalid configuration, which is also clap's for an invalid command line.
 const EXIT_USAGE: u8 = 2;
@@ -15,7 +15,7 @@ const EXIT_USAGE: u8 = 2;
 fn main() -> ExitCode {
     walrus_common::platform::nss::use_builtin_services();
     let command = Tool::augment_subcommands(Command::new("walrus"));
-    let command = config::command().subcommands(command.get_subcommands().cloned());
+    let command = walrus_config::command().subcommands(command.get_subcommands().cloned());
     let command = command.args_conflicts_with_subcommands(true).subcommand_help_heading("Offline tools");
     let arguments = command.subcommand_value_name("TOOL").get_matches();
     if arguments.subcommand().is_some() {
@@ -23,14 +23,14 @@ fn main() -> ExitCode {
     }
     // Print warnings directly. Logging has not started yet, because the log level is one of the settings.
     let warn = |warning| drop(writeln!(std::io::stderr(), "walrus: warning: {warning}"));
-    let config = match config::load(&arguments, std::env::vars_os(), warn) {
+    let config = match walrus_config::load(&arguments, std::env::vars_os(), warn) {
         Ok(config) => config,
         Err(error) => return invalid(&error),
     };
     if let Err(error) = defaults::from_flags(&config) {
         return invalid(&error);
     }
-    if arguments.get_flag(config::CHECK_CONFIG) {
+    if arguments.get_flag(walrus_config::CHECK_CONFIG) {
         if let Err(error) = Security::load(&config) {
             return invalid(&error);
         }
@@ -44,15 +44,15 @@ fn main() -> ExitCode {
         let _ = write!(std::io::stdout(), "{}", config.listing);
         return ExitCode::SUCCESS;
     }
-    if let Err(error) = logging::start(&config.log_filter) {
+    if let Err(error) = walrus_logging::start(&config.log_filter) {
         eprintln!("walrus: failed to start the log thread: {error}; check the limit on threads");
         return ExitCode::FAILURE;
     }
     let ended = node::run(config);
     if let Err(error) = &ended {
-        logging::print(&format!("walrus: {error}"));
+        walrus_logging::print(&format!("walrus: {error}"));
     }
-    logging::flush();
+    walrus_logging::flush();
     if ended.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

@@ -38,6 +38,13 @@ pub(crate) use session::{KafkaSession, remove_prefixed};
 
 use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 
+/// Returns the version that the loaded library reports and how it was built, such as `librdkafka 2.16.0 (ready-made)`.
+fn client_version() -> String {
+    let (_, version) = rdkafka::util::get_rdkafka_version();
+    let origin = if option_env!("LIBRDKAFKA_LIB_DIR").is_some() { "ready-made" } else { "built from source" };
+    format!("librdkafka {version} ({origin})")
+}
+
 /// The system `kafka`: its broker, and librdkafka as the client.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Kafka;
@@ -52,8 +59,7 @@ impl System for Kafka {
     }
 
     fn version(&self, _tools: &Tools) -> String {
-        let (_, librdkafka) = rdkafka::util::get_rdkafka_version();
-        format!("{}, librdkafka {librdkafka}", libs::broker_version())
+        format!("{}, {}", libs::broker_version(), client_version())
     }
 
     fn check(&self, tools: &Tools) -> Result<(), DriverError> {

@@ -22,8 +22,7 @@ impl System for WalrusKafka {
     }
 
     fn version(&self, tools: &Tools) -> String {
-        let (_, librdkafka) = rdkafka::util::get_rdkafka_version();
-        format!("{}, librdkafka {librdkafka}", Walrus.version(tools))
+        format!("{}, {}", Walrus.version(tools), super::client_version())
     }
 
     fn check(&self, tools: &Tools) -> Result<(), DriverError> {

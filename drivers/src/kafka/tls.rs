@@ -110,7 +110,8 @@ mod crypto {
         write().map_err(|error| DriverError::System(format!("failed to create {}: {error}", dir.display())))
     }
 
-    /// Fails unless the broker negotiates [`CIPHER`] with OpenSSL's defaults, which librdkafka uses too.
+    /// Fails unless the broker negotiates [`CIPHER`] with OpenSSL's defaults, which librdkafka uses too. The prebuilt
+    /// librdkafka contains its own OpenSSL, whose default order of ciphers is the same.
     pub(in crate::kafka) fn check_cipher(endpoint: &str) -> Result<(), DriverError> {
         let negotiate = || -> Result<_, Box<dyn Error>> {
             let socket = TcpStream::connect(endpoint)?;

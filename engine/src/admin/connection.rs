@@ -23,17 +23,17 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::runtime::Handle;
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
+use walrus_broker::Security;
 use walrus_common::platform::fd_limit;
 use walrus_common::platform::net::{self, DetachedStream, TcpListener, TcpStream};
+use walrus_config::Config;
+use walrus_context::access::audit;
+use walrus_context::budget::{Budget, Reservation};
 use walrus_security::Stream;
 use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
 use walrus_security::tls::{HANDSHAKE_BYTE, Tls};
 
 use super::{Admin, Reply, respond_while_starting, with_header};
-use crate::access::audit;
-use crate::broker::Security;
-use crate::budget::{Budget, Reservation};
-use crate::config::Config;
 
 /// Maximum number of connections with a seat. Further connections wait for one until they lose their login slot.
 const SEATS: usize = 64;

@@ -7,13 +7,13 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::{HeaderMap, StatusCode, header};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_context::access::{Session, audit, reject_login};
+use walrus_context::error::ErrorKind;
 use walrus_security::sasl::LoginError;
 use walrus_security::{Password, Principal, Secret};
 
 use super::Admin;
 use super::routes::Failure;
-use crate::access::{Session, audit, reject_login};
-use crate::error::ErrorKind;
 
 /// Maximum number of entries in [`AuditedTokens`].
 const AUDITED_TOKENS_MAX: usize = 1000;

@@ -31,9 +31,15 @@ use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
+use walrus_broker::Broker;
+use walrus_broker::status::Status;
+use walrus_broker::status::node::readiness_problem;
 use walrus_client::protocol::status::{DAMAGE_NOTICE, TIERING_NOTICE};
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpListener;
+use walrus_context::access::{Operation, Resource, Session, topic_of};
+use walrus_context::budget::turns;
+use walrus_context::budget::turns::Turns;
 use walrus_schemas::Registry;
 use walrus_security::PasswordCache;
 
@@ -42,11 +48,6 @@ use self::connection::Client;
 pub use self::connection::Https;
 use self::login::AuditedTokens;
 use self::routes::{Failure, Route};
-use crate::access::{Operation, Resource, Session, topic_of};
-use crate::broker::Broker;
-use crate::budget::turns::{self, Turns};
-use crate::status::Status;
-use crate::status::node::readiness_problem;
 
 type Reply = Response<Full<Bytes>>;
 

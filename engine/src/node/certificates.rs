@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
+use walrus_broker::Broker;
 use walrus_common::platform::exec;
 use walrus_security::tls::{Expiry, Tls};
-
-use crate::broker::Broker;
 
 /// Interval at which the files are checked for changes. Polling also notices when Kubernetes updates them by swapping a
 /// symbolic link.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use walrus_common::level::Levels;
 use walrus_common::platform::disk::Disk;
-use walrus_metadata::{MetadataError, StoppedMetadata};
+use walrus_raft::{MetadataError, StoppedMetadata};
 use walrus_store::format::STORE_VERSION_LEVEL_3;
 use walrus_store::{Store, StoreConfig, stored_version};
 

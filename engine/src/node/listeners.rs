@@ -6,12 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use walrus_common::address::host_port;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::platform::net::{self, TcpListener};
+use walrus_config::{Config, ListenerConfig};
+use walrus_server::Listener;
 
 use super::NodeError;
 use crate::admin;
-use crate::config::{Config, ListenerConfig};
-use crate::server::Listener;
 
 /// Binds every listener of the configuration. There is at least one.
 pub(super) async fn bind(config: &Config) -> Result<Vec<Listener>, NodeError> {
@@ -73,7 +74,7 @@ pub(super) async fn bind_admin(config: &Config) -> Result<Option<(TcpListener, S
 /// Returns the advertised address of each `--listener`, by name.
 pub(super) fn named_addresses(config: &Config, listeners: &[Listener]) -> BTreeMap<String, String> {
     let named = config.listeners.iter().zip(listeners);
-    named.map(|(configured, listener)| (configured.name.clone(), listener.advertised.clone())).collect()
+    named.map(|(configured, listener)| (configured.name.clone(), listener.advertised.clone())).collect_ordered()
 }
 
 /// Logs the named listeners. Warns if a node that peers reach over the network advertises only loopback addresses.

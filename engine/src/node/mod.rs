@@ -16,10 +16,6 @@ mod process;
 mod signing_keys;
 mod supervisor;
 mod systemd;
-#[cfg(all(test, not(feature = "sim")))]
-pub(crate) mod test_nodes;
-#[cfg(all(test, not(feature = "sim")))]
-mod tests;
 
 use std::fs::{self, Permissions};
 use std::net::SocketAddr;
@@ -29,39 +25,36 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use walrus_broker::settings::defaults;
+use walrus_broker::share_groups::dead_letters;
+use walrus_broker::status::Status;
+use walrus_broker::status::node::not_ready;
+use walrus_broker::{Broker, Security, owner};
 use walrus_bucket::Bucket;
 use walrus_client::protocol::status::HALF_OPEN_NOTICE;
 use walrus_common::address::host_port;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::{Platform, exec, fd_limit, net};
 use walrus_common::types::SegmentUid;
+use walrus_config::{Config, ConfigError};
+use walrus_context::Context;
+use walrus_handlers::Table;
+use walrus_lifecycle::tiering::offload;
+use walrus_lifecycle::{balancer, readiness, reconciler, removal, repair, retention};
 use walrus_metadata::state::SettingValues;
-use walrus_metadata::{Metadata, MetadataError, Setup};
+use walrus_partitions::cursors::checkpoint::{Committer, commit_moved};
+use walrus_partitions::cursors::expiry;
+use walrus_partitions::read::ask_leaders;
+use walrus_partitions::{Log, claim, disk_full, failures, producer_replay, rollover, watchdog};
 use walrus_peer::PeerListener;
+use walrus_raft::{Metadata, MetadataError, Setup};
 use walrus_security::SecurityError;
+use walrus_server::{Listener, LoginThread, peers};
 use walrus_store::StoreError;
 
 pub use self::process::run;
 use self::supervisor::Supervisor;
-use crate::broker::settings::defaults;
-use crate::broker::share_groups::dead_letters;
-use crate::broker::{Broker, Security, owner};
-use crate::config::{Config, ConfigError};
-use crate::context::Context;
-use crate::cursors::checkpoint::{Committer, commit_moved};
-use crate::cursors::expiry;
-use crate::log::Log;
-use crate::log::failures;
-use crate::log::lifecycle::claim;
-use crate::log::lifecycle::{
-    balancer, disk_full, producer_replay, readiness, reconciler, removal, repair, retention, rollover, watchdog,
-};
-use crate::log::read::ask_leaders;
-use crate::log::tiering::offload;
-use crate::server::{Listener, LoginThread, peers};
-use crate::status::Status;
-use crate::status::node::not_ready;
-use crate::{admin, broker, server};
+use crate::admin;
 
 /// How long a stopping node waits for other nodes to take over its partitions.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -231,7 +224,7 @@ impl Node {
             tracing::warn!(reason, "not ready yet");
         }
         let tasks = vec![
-            supervisor.spawn(server::run(listeners, Arc::clone(&status), login_runtime)),
+            supervisor.spawn(walrus_server::run(listeners, Arc::clone(&status), &Table, login_runtime)),
             supervisor.spawn(Committer::run(Arc::clone(&broker.cursors))),
             supervisor.spawn(retention::run(Arc::clone(&broker.log))),
             supervisor.spawn(Arc::clone(&broker.cleaner).run()),
@@ -279,8 +272,9 @@ impl Node {
         &self.peer_address
     }
 
-    #[cfg(test)]
-    pub(crate) fn broker(&self) -> &Arc<Broker> {
+    /// Returns the state that the connections share, so that a test can inspect it.
+    #[doc(hidden)]
+    pub fn broker(&self) -> &Arc<Broker> {
         &self.broker
     }
 
@@ -331,7 +325,7 @@ impl Node {
         // Without a lease this node cannot reach a majority, so the handover cannot succeed.
         let lease_expired = async {
             while self.broker.context.lease.is_valid() {
-                tokio::time::sleep(broker::RETRY_INTERVAL).await;
+                tokio::time::sleep(walrus_broker::RETRY_INTERVAL).await;
             }
         };
         let in_time = async {

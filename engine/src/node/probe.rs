@@ -3,17 +3,16 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use walrus_broker::Broker;
+use walrus_broker::partition_state::under_replicated_segments;
+use walrus_broker::status::Status;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::sim::replicas::ReplicaSetChange;
 use walrus_metadata::state::segment_spec::{record_bytes, segment_spec};
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State};
-use walrus_metadata::{node_of, voter_seats};
-
-use crate::broker::Broker;
-use crate::broker::partition_state::under_replicated_segments;
-use crate::log::Log;
-use crate::log::partition::{AppendState, Partition};
-use crate::status::Status;
+use walrus_partitions::Log;
+use walrus_partitions::partition::{AppendState, Partition};
+use walrus_raft::{node_of, voter_seats};
 
 /// A read-only handle to a node. It does not keep the node alive.
 #[derive(Clone)]

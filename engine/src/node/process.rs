@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
 use walrus_common::platform::fd_limit;
-use walrus_metadata::MetadataError;
+use walrus_config::Config;
+use walrus_raft::MetadataError;
 use walrus_store::StoreError;
 
 use super::{Node, NodeError, dev, systemd};
-use crate::broker;
-use crate::config::Config;
 
 /// Worker threads per core. Connections write to the page cache on their own thread, and the kernel may block such a
 /// write (on a block bitmap, or to throttle dirty pages). A second worker keeps the core busy meanwhile.
@@ -109,6 +108,6 @@ async fn start_with_retry(config: &Config, ended: Option<Instant>) -> Result<Nod
                 if ended.is_some_and(|at| at.elapsed() < DIRECTORY_LOCK_TIMEOUT) => {}
             started => return started,
         }
-        tokio::time::sleep(broker::RETRY_INTERVAL).await;
+        tokio::time::sleep(walrus_broker::RETRY_INTERVAL).await;
     }
 }

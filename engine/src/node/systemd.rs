@@ -8,9 +8,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
-
-use crate::broker::Broker;
-use crate::status::node::not_ready;
+use walrus_broker::Broker;
+use walrus_broker::status::node::not_ready;
 
 /// Interval between checks of the status text.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use walrus_common::records::kafka::{self, Decision, Decoder, DecoderLimits, EntireRecord, RecordReader};
 use walrus_common::records::{RecordFormat, Records};
-use walrus_metadata::StoppedMetadata;
 use walrus_metadata::state::{Phase, State};
+use walrus_raft::StoppedMetadata;
 use walrus_store::format::BatchHeader;
 use walrus_store::inspect::{Finding, SegmentFile, StoppedStore};
 

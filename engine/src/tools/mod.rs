@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use serde_json::json;
 use walrus_common::types::NodeId;
-use walrus_metadata::{MetadataError, PlanError};
+use walrus_raft::{MetadataError, PlanError};
 use walrus_store::StoreError;
 use walrus_store::inspect::StoppedStore;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use serde_json::json;
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::{PartitionInfo, Phase, Replica, SegmentInfo, State};
-use walrus_metadata::{MetadataError, StoppedMetadata};
+use walrus_raft::{MetadataError, StoppedMetadata};
 use walrus_store::inspect::{Finding, SegmentScan, StoppedStore, StoreRecord};
 
 use super::report::{Problem, locate};

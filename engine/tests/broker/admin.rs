@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use kafka_protocol::records::Compression;
 use serde_json::Value;
 use walrus_common::types::NodeId;
-use walrus_engine::config::Config;
+use walrus_config::Config;
 use walrus_engine::node::Node;
 use walrus_testkit::registry::{FakeRegistry, ORDER, avro_string, framed};
 use walrus_testkit::{WAIT_TIMEOUT, eventually, frames};

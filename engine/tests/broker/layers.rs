@@ -1,65 +1,44 @@
-//! Enforces the layers of `engine/src` and `harness/src`: a module may import only from its own layer and the layers
-//! below it.
+//! Enforces the order of the modules in `walrus-partitions` and in the harness: a module may import only from its own
+//! layer and the layers below it. Cargo enforces the order of the crates.
 //!
-//! Cargo enforces the order of the crates in `engine/crates`. If a module needs an item from a layer above it, one of
-//! the two is in the wrong layer.
+//! If a module needs an item from a layer above it, one of the two is in the wrong layer.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The engine's layers from top to bottom. A module belongs to the longest entry that contains it.
-const ENGINE: &[&str] = &[
-    "tools",
-    "node",
-    "server",
-    "admin",
-    "status",
-    "broker",
-    "access",
-    "metrics",
-    "coordinators/transactions",
-    "coordinators/groups",
-    "coordinators",
+/// The layers of `walrus-partitions` from top to bottom. Each is a list of modules that may import from one another. A
+/// module belongs to the longest entry that contains it.
+const PARTITIONS: &[&str] = &[
     "cursors",
-    "log/tiering/offload",
-    "log/compaction",
-    "log/failures/recheck",
-    "log/transactions",
-    "log/append",
-    "log/lifecycle",
-    "log/read",
-    "log/ends",
-    "log/in_sync",
-    "log/rpc",
-    "log/read/for_peers",
-    "log/read/replicas",
-    "log/read/local",
-    "log/read/request",
-    "log/rpc/messages",
-    "log/rpc/transactions",
-    "log",
-    "log/read/budget",
-    "log/tiering/cache",
-    "log/incomplete_segments",
-    "log/replication",
-    "log/partition",
-    "context",
-    "owners",
-    "connection_number",
-    "error",
-    "shutdown",
-    "config",
-    "memory",
-    "budget",
-    "logging",
+    "compaction",
+    "failures/recheck",
+    "transactions",
+    "append",
+    "claim disk_full producer_replay rollover watchdog",
+    "read",
+    "ends",
+    "in_sync",
+    "rpc",
+    "read/for_peers",
+    "read/replicas",
+    "read/local",
+    "read/request",
+    "rpc/messages",
+    "rpc/transactions",
+    "Log balance failures fetched_bytes follower_standing schedule transaction_hooks",
+    "read/budget",
+    "bucket_cache",
+    "incomplete_segments",
+    "replication",
+    "partition",
 ];
 
 /// The harness's layers from top to bottom.
 const HARNESS: &[&str] = &["cli", "run", "report", "chart", "plan", "host", "results", "error"];
 
 #[test]
-fn every_import_of_the_engine_points_downward() {
-    check("src", ENGINE);
+fn every_import_of_the_partitions_points_downward() {
+    check("crates/partitions/src", PARTITIONS);
 }
 
 #[test]
@@ -92,7 +71,10 @@ fn check(src: &str, layers: &[&str]) {
 
 /// Returns the index of a module's layer in `layers`.
 fn layer(layers: &[&str], module: &[&str]) -> Option<usize> {
-    (1..=module.len()).rev().find_map(|length| layers.iter().position(|layer| *layer == module[..length].join("/")))
+    (1..=module.len()).rev().find_map(|length| {
+        let path = module[..length].join("/");
+        layers.iter().position(|layer| layer.split(' ').any(|entry| entry == path))
+    })
 }
 
 /// Resolves a path that is written in `module` to a path from the crate root.
@@ -157,7 +139,7 @@ fn code(text: &str) -> String {
 fn is_test(file: &Path) -> bool {
     let name = file.file_stem().unwrap_or_default().to_string_lossy();
     let is_in_tests = file.parent().is_some_and(|folder| folder.ends_with("tests"));
-    is_in_tests || name.ends_with("tests") || name == "test_nodes" || file.ends_with("golden/mod.rs")
+    is_in_tests || name.ends_with("tests") || file.ends_with("golden/mod.rs")
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {

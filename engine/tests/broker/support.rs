@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tempfile::TempDir;
 use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
-use walrus_engine::config::Config;
+use walrus_config::Config;
 use walrus_engine::node::{Node, NodeError};
 use walrus_store::StoreError;
 use walrus_testkit::eventually;

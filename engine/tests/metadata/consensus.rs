@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use walrus_common::types::{Epoch, NodeId, SegmentUid};
 use walrus_metadata::state::{Closing, Command, Outcome, SegmentAt};
-use walrus_metadata::{Metadata, Timeouts};
+use walrus_raft::{Metadata, Timeouts};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::{MetadataCluster, create, propose, voters};

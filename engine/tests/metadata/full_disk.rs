@@ -3,8 +3,8 @@
 use tempfile::TempDir;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_faults::{SmallDisk, or_skip};
-use walrus_metadata::Setup;
 use walrus_metadata::state::{Command, State};
+use walrus_raft::Setup;
 use walrus_testkit::eventually;
 
 use crate::support::{MetadataCluster, create, voters};

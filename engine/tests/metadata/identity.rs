@@ -1,7 +1,7 @@
 //! Node identity after disk loss, duplicate node ids, and data directories that must be rejected.
 
 use walrus_common::types::NodeId;
-use walrus_metadata::MetadataError;
+use walrus_raft::MetadataError;
 use walrus_testkit::eventually;
 
 use crate::support::{MetadataCluster, create, open, propose, voters};
@@ -116,7 +116,7 @@ fn only_one_of_two_new_nodes_with_the_same_id_joins() {
     for setup in setups {
         let sender = sender.clone();
         runtime.spawn(async move {
-            let opened = walrus_metadata::Metadata::open(setup).await;
+            let opened = walrus_raft::Metadata::open(setup).await;
             sender.send(opened.map(|(node, _)| node))
         });
     }
@@ -139,7 +139,7 @@ fn an_unreachable_node_cannot_join() {
     // The listener at the advertised address is not a Walrus node.
     std::thread::spawn(move || elsewhere.incoming().try_for_each(|_| called.send(())));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().expect("a runtime");
-    let joining = runtime.spawn(walrus_metadata::Metadata::open(setup));
+    let joining = runtime.spawn(walrus_raft::Metadata::open(setup));
     // A second connection attempt implies that the first join request was rejected.
     calls.recv().and_then(|()| calls.recv()).expect("node 1 tries to connect");
     joining.abort();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use walrus_common::types::{Epoch, NodeId, SegmentUid};
 use walrus_metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo, State};
-use walrus_metadata::{Metadata, Timeouts};
+use walrus_raft::{Metadata, Timeouts};
 use walrus_testkit::eventually;
 
 use crate::support::{MetadataCluster, create, propose, voters};

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{Command, Outcome};
-use walrus_metadata::{MetadataError, Setup};
+use walrus_raft::{MetadataError, Setup};
 use walrus_security::Scram;
 use walrus_security::access::{Change, ChangeError};
 use walrus_security::quota::QuotaKind;

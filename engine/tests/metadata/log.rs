@@ -6,7 +6,7 @@ use std::time::Instant;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_faults::{SmallDisk, or_skip};
 use walrus_metadata::state::{Command, Outcome};
-use walrus_metadata::{Metadata, MetadataError, Setup};
+use walrus_raft::{Metadata, MetadataError, Setup};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::{MetadataCluster, create, propose, voters};

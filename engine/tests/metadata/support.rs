@@ -10,8 +10,8 @@ use tempfile::TempDir;
 use walrus_common::level::Levels;
 use walrus_common::types::{DirectoryStamp, NodeId};
 use walrus_metadata::state::{Command, Outcome, State, fixtures};
-use walrus_metadata::{Metadata, MetadataError, Setup, Timeouts};
 use walrus_peer::PeerListener;
+use walrus_raft::{Metadata, MetadataError, Setup, Timeouts};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 /// Metadata nodes by id. Stopped nodes keep their directories.

@@ -2,7 +2,7 @@
 
 use walrus_common::types::NodeId;
 use walrus_metadata::state::Command;
-use walrus_metadata::{Metadata, voter_seats};
+use walrus_raft::{Metadata, voter_seats};
 use walrus_testkit::eventually;
 
 use crate::support::{MetadataCluster, create, propose, voters};

@@ -15,7 +15,7 @@ use walrus_common::sim::link_faults::PEER_PORT;
 use walrus_common::sim::steps::Step;
 use walrus_common::sim::{steps, trace};
 use walrus_common::types::{NodeId, PartitionId};
-use walrus_engine::config::Config;
+use walrus_config::Config;
 use walrus_engine::node::Node;
 use walrus_engine::node::probe::Probe;
 use walrus_testkit::transactions::rack_of;

@@ -3,7 +3,7 @@
 //! ```text
 //!  plan/survival.rs        chooses the systems and the crashes
 //!  run/survival.rs         sends Job::Crash to one worker per system of a round, and writes survival.csv
-//!  run/crash_trial.rs      in a private mount namespace, with a simulated disk (faults/) for each node:
+//!  run/crash_trial.rs      in a private mount namespace, with a simulated disk (walrus-faults) for each node:
 //!                            1. a client writes at a fixed rate and logs its acks outside those disks
 //!                            2. SIGKILL or power cut, then restart
 //!                            3. a client writes one more record to each topic and reads everything back

@@ -145,12 +145,12 @@ impl Events {
     }
 
     /// Marks the end of the entries that were committed before this process started.
-    pub(crate) fn set_caught_up(&self) {
+    pub fn set_caught_up(&self) {
         self.is_caught_up.store(true, Ordering::Relaxed);
     }
 
     /// Applies a command to `state` and records what it changed.
-    pub(crate) fn apply(&self, state: &mut State, command: &Command) -> Outcome {
+    pub fn apply(&self, state: &mut State, command: &Command) -> Outcome {
         let expected = expected(state, command);
         let outcome = state.apply(command);
         for (item, change, subject) in expected {

@@ -2,20 +2,20 @@
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use walrus_broker::status::cluster::Verdict;
+use walrus_broker::status::node::not_ready;
+use walrus_broker::status::partitions;
+use walrus_broker::status::snapshot::{NodeTotals, Snapshot, TopicTotals};
 use walrus_client::protocol::status::{Health, Member, PartitionRow, Severity};
 use walrus_common::types::{Durability, Epoch, NodeId, Offset};
+use walrus_context::access::Session;
+use walrus_coordinators::internal_topic::is_internal;
 use walrus_metadata::state::{NodeInfo, PartitionInfo, State};
-use walrus_metadata::{RaftMetrics, node_of};
+use walrus_raft::{RaftMetrics, node_of};
 
 use super::Api;
 use super::topics::phase_name;
-use crate::access::Session;
 use crate::admin::shows_topic;
-use crate::coordinators::internal_topic::is_internal;
-use crate::status::cluster::Verdict;
-use crate::status::node::not_ready;
-use crate::status::partitions;
-use crate::status::snapshot::{NodeTotals, Snapshot, TopicTotals};
 
 /// Maximum number of partitions in `/status.json`.
 const STATUS_PARTITIONS_MAX: usize = 200;

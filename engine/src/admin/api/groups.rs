@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use walrus_broker::status::groups::{Group, GroupList};
+use walrus_broker::status::peers::{Member, Request, Response};
 use walrus_client::protocol::status::{GroupKind, GroupRow};
 use walrus_common::collections::SortCold;
 use walrus_common::platform::exec;
 use walrus_common::types::Offset;
+use walrus_context::access::Session;
 
 use super::{Api, Exact, page_of};
-use crate::access::Session;
 use crate::admin::routes::{Failure, List};
 use crate::admin::{shows_group, shows_topic};
-use crate::status::groups::{Group, GroupList};
-use crate::status::peers::{Member, Request, Response};
 
 /// Minimum time for which the list of groups is cached. The general cache time grows with the number of partitions, but
 /// a cluster with few partitions can still have many groups.
@@ -79,9 +79,9 @@ impl Api {
         if group.kind() == GroupKind::Share {
             return self.share_group(session, group, &all.ends, page).await;
         }
-        let mut responses = self.status.ask(group.coordinator, Request::Members { group: name.to_owned() }).await;
+        let responses = self.status.ask(group.coordinator, Request::Members { group: name.to_owned() }).await;
         let mut members =
-            if let Some((_, Response::Members(members))) = responses.pop_first() { members } else { vec![] };
+            if let Some((_, Response::Members(members))) = responses.into_iter().next() { members } else { vec![] };
         for member in &mut members {
             member.assignment.retain(|(topic, _)| shows_topic(session, topic));
         }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use walrus_broker::status::history::{INTERVAL_MS, SAMPLES_MAX, Sample};
+use walrus_broker::status::peers::{Request, Response};
 use walrus_common::histogram::HistogramSnapshot;
 use walrus_common::platform::clock::now_ms;
 
 use super::Api;
-use crate::status::history::{INTERVAL_MS, SAMPLES_MAX, Sample};
-use crate::status::peers::{Request, Response};
 
 const MAX_AGE: Duration = Duration::from_millis(INTERVAL_MS / 2);
 /// How long after the end of an interval all nodes are assumed to have sampled it.

@@ -20,16 +20,16 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
+use walrus_broker::Broker;
+use walrus_broker::status::Status;
+use walrus_broker::status::groups::GroupList;
+use walrus_broker::status::snapshot::Snapshot;
 use walrus_common::types::Offset;
+use walrus_context::access::Session;
 use walrus_metadata::events::{Change, EVENTS_MAX};
 use walrus_schemas::Registry;
 
 use super::shows_topic;
-use crate::access::Session;
-use crate::broker::Broker;
-use crate::status::Status;
-use crate::status::groups::GroupList;
-use crate::status::snapshot::Snapshot;
 
 /// Number of rows on one page of a list.
 const PAGE_ROWS: usize = 50;

@@ -3,17 +3,17 @@
 use hyper::StatusCode;
 use serde::Serialize;
 use serde_json::{Value, json};
+use walrus_broker::status::groups::Group;
+use walrus_broker::status::peers::{MEMBERS_MAX, clip};
 use walrus_client::protocol::share_group::Unfinished;
 use walrus_common::types::Offset;
+use walrus_context::access::Session;
 use walrus_metadata::state::State;
+use walrus_partitions::ends::Ends;
 
 use super::groups::{group_row, partition_lag_ms};
 use super::{Api, Exact, page_of};
-use crate::access::Session;
 use crate::admin::routes::Failure;
-use crate::log::ends::Ends;
-use crate::status::groups::Group;
-use crate::status::peers::{MEMBERS_MAX, clip};
 
 /// Maximum number of locks on the page.
 const LOCKS_MAX: usize = 100;

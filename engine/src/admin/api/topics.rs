@@ -4,21 +4,22 @@ use std::cmp::Reverse;
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use walrus_broker::partition_state::RemoteStatus;
+use walrus_broker::settings;
+use walrus_broker::settings::Source;
+use walrus_broker::status::partitions;
+use walrus_broker::status::snapshot::{Snapshot, TopicTotals};
 use walrus_client::protocol::status::Condition;
 use walrus_common::collections::SortCold;
 use walrus_common::types::NodeId;
+use walrus_context::access::{Operation, Resource, Session};
+use walrus_coordinators::internal_topic::is_internal;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State, TopicConfig};
 
 use super::{Api, Exact, page_of};
-use crate::access::{Operation, Resource, Session};
 use crate::admin::routes::{Failure, List};
 use crate::admin::shows_topic;
-use crate::broker::partition_state::RemoteStatus;
-use crate::broker::settings::{self, Source};
-use crate::coordinators::internal_topic::is_internal;
-use crate::status::partitions;
-use crate::status::snapshot::{Snapshot, TopicTotals};
 
 /// Number of segments that are shown per partition, counted from the newest.
 const SEGMENTS_MAX: usize = 24;

@@ -4,15 +4,15 @@ use std::cmp::Reverse;
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
+use walrus_broker::Broker;
 use walrus_client::protocol::share_group::Unfinished;
 use walrus_client::protocol::status::GroupRow;
 use walrus_common::collections::SortCold;
+use walrus_context::access::Session;
+use walrus_coordinators::groups::share::{Outcomes, SharePartitionDescription};
 
 use super::{Labels, Scrape};
-use crate::access::Session;
 use crate::admin::{shows_group, shows_topic};
-use crate::broker::Broker;
-use crate::coordinators::groups::share::{Outcomes, SharePartitionDescription};
 
 /// Maximum number of pairs of share group and topic in a scrape.
 const SHARE_TOPICS_MAX: usize = 1000;

@@ -16,27 +16,27 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Metric, Registry};
+use walrus_broker::Broker;
+use walrus_broker::status::Status;
+use walrus_broker::status::cluster::Scraped;
+use walrus_broker::status::groups::Ages;
+use walrus_broker::status::topic_metrics::{TopicMetrics, topic_metrics};
 use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics};
 use walrus_client::protocol::status::{ClusterReport, Contact, GroupRow, ImpairedPartitions, ProblemKind, problems};
 use walrus_common::histogram::{Histogram, HistogramSnapshot};
 use walrus_common::platform::{clock, exec};
 use walrus_common::types::NodeId;
-use walrus_metadata::{RaftMetrics, node_of};
+use walrus_context::access::quotas::{Buckets, QuotaKind};
+use walrus_context::access::{Session, audit};
+use walrus_context::metrics::{Counters, ProtocolCounters};
+use walrus_coordinators::transactions::Coordinators;
+use walrus_partitions::Log;
+use walrus_partitions::compaction::{Cleaner, Counts};
+use walrus_partitions::fetched_bytes::{Distance, FetchedBytes, Hop};
+use walrus_partitions::transactions::{Unstable, unstable};
+use walrus_raft::{RaftMetrics, node_of};
 
 use super::shows_topic;
-use crate::access::quotas::{Buckets, QuotaKind};
-use crate::access::{Session, audit};
-use crate::broker::Broker;
-use crate::coordinators::transactions::Coordinators;
-use crate::log::Log;
-use crate::log::compaction::{Cleaner, Counts};
-use crate::log::fetched_bytes::{Distance, FetchedBytes, Hop};
-use crate::log::transactions::{Unstable, unstable};
-use crate::metrics::{Counters, ProtocolCounters};
-use crate::status::Status;
-use crate::status::cluster::Scraped;
-use crate::status::groups::Ages;
-use crate::status::topic_metrics::{TopicMetrics, topic_metrics};
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -176,7 +176,7 @@ fn node(out: &mut Scrape, broker: &BrokerMetrics) {
     out.counter(
         "walrus_log_lines_dropped_total",
         "Log lines that stderr did not accept",
-        crate::logging::dropped_lines(),
+        walrus_logging::dropped_lines(),
     );
 }
 

@@ -13,11 +13,10 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use walrus_common::platform::{exec, net};
+use walrus_config::{KeySource, OauthIssuer, parse_provider_url};
 use walrus_security::Stream;
 use walrus_security::tls::ClientTls;
 use walrus_security::token::KeySet;
-
-use crate::config::{KeySource, OauthIssuer, parse_provider_url};
 
 /// Timeout for one request, from the lookup of the host to the end of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,11 +13,10 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
+use walrus_broker::Broker;
 use walrus_common::platform::{atomic_file, clock, exec};
+use walrus_config::{KeySource, OauthIssuer};
 use walrus_security::token::{Issuer, KeySet};
-
-use crate::broker::Broker;
-use crate::config::{KeySource, OauthIssuer};
 
 /// Interval between regular fetches. A key that the provider has withdrawn may still be accepted for this long.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(5);

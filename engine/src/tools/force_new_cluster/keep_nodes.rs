@@ -7,12 +7,13 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use serde::Serialize;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::types::{NodeId, SegmentUid};
-use walrus_metadata::RecoveryPlan;
+use walrus_coordinators::internal_topic::TRANSACTIONS;
 use walrus_metadata::state::{PartitionInfo, SegmentInfo, State};
+use walrus_raft::RecoveryPlan;
 
 use super::{LeftInBucket, Options, check_all_stopped, confirm, read_metadata};
-use crate::coordinators::internal_topic::TRANSACTIONS;
 use crate::tools::report::name_of;
 use crate::tools::{Outcome, ToolError, open_store};
 
@@ -51,7 +52,7 @@ pub(in crate::tools) fn run(
     let plan = if is_planning {
         // Unlike adoption, this must reject a node whose cluster has already been replaced.
         metadata.check(record.stamp, record.member.as_ref())?;
-        metadata.plan(&kept.iter().copied().collect())?
+        metadata.plan(&kept.iter().copied().collect_ordered())?
     } else {
         RecoveryPlan::read(path)?
     };
@@ -69,7 +70,12 @@ pub(in crate::tools) fn run(
         metadata_term: metadata.last_term,
         metadata_index: metadata.last_index,
         removed_nodes: state.declared_dead.clone(),
-        incomplete_partitions: state.partitions.values().filter(|it| lacks_segment(state, it)).map(name_of).collect(),
+        incomplete_partitions: state
+            .partitions
+            .values()
+            .filter(|it| lacks_segment(state, it))
+            .map(name_of)
+            .collect_ordered(),
         orphans: orphans.iter().map(|uid| store.orphan_path(*uid).display().to_string()).collect(),
         stops_transactions: state.topics.contains_key(TRANSACTIONS.name),
         left_in_bucket: LeftInBucket::of(&metadata),

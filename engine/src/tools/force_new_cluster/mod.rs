@@ -12,18 +12,17 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use serde::Serialize;
-use walrus_common::collections::SortCold;
+use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_common::level::Levels;
 use walrus_common::types::{NodeId, SegmentUid};
-use walrus_metadata::MetadataError;
-use walrus_metadata::StoppedMetadata;
+use walrus_coordinators::internal_topic::TRANSACTIONS;
 use walrus_metadata::state::{Holdings, Remains, State};
+use walrus_raft::{MetadataError, StoppedMetadata};
 use walrus_security::tls::{Tls, TlsPaths};
 use walrus_store::inspect::StoppedStore;
 
 use super::report::{Problem, Span, name_of};
 use super::{Outcome, ToolError, cannot_read, open_store};
-use crate::coordinators::internal_topic::TRANSACTIONS;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options<'a> {
@@ -72,7 +71,7 @@ impl LeftInBucket {
         let evicted = partitions().filter(|info| info.evicted().is_some());
         partitions().any(|info| info.offloaded.is_some()).then(|| LeftInBucket {
             folder: metadata.cluster_id(),
-            evicted_topics: evicted.map(|info| info.topic.clone()).collect(),
+            evicted_topics: evicted.map(|info| info.topic.clone()).collect_ordered(),
         })
     }
 
@@ -192,7 +191,7 @@ fn rejected(reason: &str) -> ToolError {
 
 /// Counts the records in each segment file. A file with a footer is not read, because reading all data can take hours.
 fn holdings(store: &StoppedStore) -> Result<Holdings, ToolError> {
-    let mut held = Holdings { fenced: store.fenced_segments()?.into_iter().collect(), ..Holdings::default() };
+    let mut held = Holdings { fenced: store.fenced_segments()?.into_iter().collect_ordered(), ..Holdings::default() };
     for uid in store.segments()? {
         let path = store.segment_path(uid);
         let size = store.open_segment(&path).and_then(|file| match file.footer {

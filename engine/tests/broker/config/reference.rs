@@ -1,12 +1,10 @@
 //! `docs/reference/configuration.md` and `--help` describe every setting.
 
-use walrus_engine::config;
-
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
 const MARKER: &str = "<!-- The rest is generated: UPDATE_DOCS=1 cargo test --test broker reference -->\n";
 
 fn tables() -> String {
-    let (mut text, command) = (String::new(), config::command());
+    let (mut text, command) = (String::new(), walrus_config::command());
     let mut section = None;
     for flag in command.get_arguments().filter(|flag| !flag.is_hide_set()) {
         let Some(heading) = flag.get_help_heading() else { continue };
@@ -37,7 +35,7 @@ fn the_configuration_reference_matches_the_code() {
 
 #[test]
 fn the_help_has_sections_and_prints_each_default_once() {
-    let mut command = config::command().term_width(0);
+    let mut command = walrus_config::command().term_width(0);
     let help = command.render_long_help().to_string();
     let with_default = command.get_arguments().filter(|flag| flag.get_help_heading().is_some() && !flag.is_hide_set());
     let with_default = with_default.filter(|flag| !flag.get_default_values().is_empty()).count();
@@ -47,7 +45,7 @@ fn the_help_has_sections_and_prints_each_default_once() {
 
 #[test]
 fn the_short_help_has_only_the_flags_of_a_first_start() {
-    let help = config::command().term_width(0).render_help().to_string();
+    let help = walrus_config::command().term_width(0).render_help().to_string();
     let flags = help.lines().filter(|line| line.trim_start().starts_with("--")).count();
     assert!(flags == 13 && help.contains("--data-dir") && help.contains("`walrus --help`"), "{help}");
 }

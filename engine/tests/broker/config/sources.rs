@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use walrus_common::types::NodeId;
-use walrus_engine::config::{self, Config};
+use walrus_config::Config;
 
 /// Loads the three sources. `flags` and `variables` are separated by spaces. Returns the warnings too. In all messages
 /// the file is called `walrus.toml`.
@@ -11,12 +11,13 @@ fn load(flags: &str, variables: &str, file: &str) -> Result<(Config, String), St
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("walrus.toml");
     std::fs::write(&path, file).expect("the file is written");
-    let arguments = config::command().try_get_matches_from(["walrus"].into_iter().chain(flags.split_whitespace()));
+    let arguments =
+        walrus_config::command().try_get_matches_from(["walrus"].into_iter().chain(flags.split_whitespace()));
     let variables = variables.split_whitespace().map(|pair| pair.split_once('=').expect("NAME=value"));
     let variables = variables.map(|(name, value)| (name.into(), value.into()));
     let variables = variables.chain([(OsString::from("WALRUS_CONFIG"), path.into())]);
     let mut warnings = Vec::new();
-    let loaded = config::load(&arguments.expect("known flags"), variables, |warning| warnings.push(warning));
+    let loaded = walrus_config::load(&arguments.expect("known flags"), variables, |warning| warnings.push(warning));
     let shorten = |text: String| text.replace(&format!("{}/", dir.path().display()), "");
     Ok((loaded.map_err(|error| shorten(error.to_string()))?, shorten(warnings.join("\n"))))
 }
@@ -55,7 +56,7 @@ fn a_flag_overrides_a_variable_which_overrides_the_file() {
 
 #[test]
 fn every_setting_is_a_variable_and_a_key() {
-    for flag in config::command().get_arguments().filter(|flag| flag.get_help_heading().is_some()) {
+    for flag in walrus_config::command().get_arguments().filter(|flag| flag.get_help_heading().is_some()) {
         let name = flag.get_long().expect("a long flag");
         let variable = format!("WALRUS_{}=?", name.to_uppercase().replace('-', "_"));
         // Many settings reject the value, which also shows that it has reached them.

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use walrus_client::Client;
 use walrus_client::protocol::TopicSettings;
-use walrus_engine::config::Config;
+use walrus_config::Config;
 use walrus_engine::node::Node;
 use walrus_testkit::WAIT_TIMEOUT;
 use walrus_testkit::process::{Process, binary};

@@ -9,7 +9,7 @@ use kafka_protocol::records::Compression;
 use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
 use walrus_common::types::NodeId;
-use walrus_engine::config::Config;
+use walrus_config::Config;
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, name, produce_request};

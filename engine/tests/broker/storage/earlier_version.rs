@@ -15,7 +15,7 @@ use std::process::Command;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use walrus_common::platform::disk::{Disk, RealDisk};
-use walrus_engine::config::Config;
+use walrus_config::Config;
 use walrus_engine::node::Node;
 use walrus_testkit::text::RawClient;
 

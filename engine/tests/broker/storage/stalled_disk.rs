@@ -18,8 +18,7 @@ fn cluster() -> Vec<(Arc<FaultDisk>, TestBroker)> {
         let join = nodes.iter().map(|(_, broker)| broker.peer_address()).collect();
         let disk = Arc::new(FaultDisk::default());
         let platform = Platform { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Platform::default() };
-        let change =
-            |config: &mut walrus_engine::config::Config| (config.node_id, config.join) = (NodeId(node_id), join);
+        let change = |config: &mut walrus_config::Config| (config.node_id, config.join) = (NodeId(node_id), join);
         nodes.push((disk, TestBroker::start_as(change, platform)));
     }
     let counted = |broker: &TestBroker| {

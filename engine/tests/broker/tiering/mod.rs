@@ -13,7 +13,7 @@ use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListO
 use kafka_protocol::records::Compression;
 use serde_json::Value;
 use tempfile::TempDir;
-use walrus_engine::config::Config;
+use walrus_config::Config;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_request, batch, name};
 

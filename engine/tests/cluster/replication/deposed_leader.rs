@@ -1,8 +1,8 @@
 //! A long-deposed leader contacts a follower that has just restarted with stale metadata.
 
 use walrus_common::types::{Durability, Epoch, NodeId};
-use walrus_engine::log::replication::messages::{Message, Open};
 use walrus_metadata::state::Replica;
+use walrus_partitions::replication::messages::{Message, Open};
 use walrus_peer::service::Purpose;
 use walrus_store::SegmentSpec;
 use walrus_testkit::cluster::Cluster;

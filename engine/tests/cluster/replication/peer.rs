@@ -4,10 +4,10 @@ use std::io::{Read, Write};
 
 use bytes::{Buf, BufMut, BytesMut};
 use serde_json::Value;
+use walrus_broker::forward::messages::put_group;
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
-use walrus_engine::broker::forward::messages::put_group;
-use walrus_engine::log::replication::messages::{Message, next_message};
 use walrus_metadata::state::SegmentAt;
+use walrus_partitions::replication::messages::{Message, next_message};
 use walrus_peer::service::Purpose;
 use walrus_security::tls::ClientStream;
 use walrus_store::SplitPolicy;

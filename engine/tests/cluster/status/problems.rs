@@ -109,9 +109,9 @@ fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
     let tiering = "topic alter t --config remote.storage.enable=true --config local.retention.ms=100";
     assert!(cli(cluster.node(1), tiering).status.success());
     (0..4).for_each(|number| put(&cluster, 1, "t", &format!("the record number {number}")));
-    eventually("the first segment is evicted", || {
+    eventually("all records are evicted", || {
         let state = RawClient::connect(cluster.node(1).client_address().parse().expect("an address")).json("STATE t");
-        state["remote"]["first_local_offset"] == 3
+        state["remote"]["first_local_offset"] == 4
     });
     corrupt(bucket.path(), b"number 1");
     let reader = cluster.leader(1, "t");

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use kafka_protocol::messages::DescribeLogDirsRequest;
 use kafka_protocol::messages::describe_log_dirs_response::DescribeLogDirsResult;
 use walrus_client::protocol::status::{Condition, PartitionRow};
-use walrus_common::collections::SmallMap;
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::types::split_partition;
 
 use super::{count, parse_reply};
@@ -27,7 +27,7 @@ impl Partitions {
             let (topic, index) = split_partition(&row.name);
             ((topic.to_owned(), index as i32), row)
         });
-        Ok(Partitions(keyed.collect()))
+        Ok(Partitions(keyed.collect_ordered()))
     }
 
     /// Returns `None` for a partition that is so new that the node has not opened it yet.
@@ -83,7 +83,7 @@ impl Disks {
             let response = response.inspect_err(|error| output.note(&format!("the sizes omit node {node}: {error}")));
             Some((node, response.ok()?.results))
         };
-        Disks(nodes.into_iter().filter_map(ask).collect())
+        Disks(nodes.into_iter().filter_map(ask).collect_ordered())
     }
 
     /// Returns the bytes of all replicas, by topic and partition. Returns `None` if no node listed a directory, which

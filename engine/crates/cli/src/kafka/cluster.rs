@@ -15,7 +15,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::Request;
 use walrus_client::ClientConfig;
 use walrus_common::address::host_port;
-use walrus_common::collections::{SmallMap, SortCold};
+use walrus_common::collections::{CollectOrdered, SmallMap, SortCold};
 use walrus_security::Scram;
 
 use super::connection::{Connection, Mechanism};
@@ -158,14 +158,15 @@ impl Cluster {
     pub(crate) fn offsets(&mut self, topic: &str, partitions: &[i32], timestamp: i64) -> Result<Vec<i64>, KafkaError> {
         // The end is read first, so that a record that arrives between the two requests is not skipped.
         let ends = if timestamp >= 0 { self.offsets(topic, partitions, LATEST)? } else { Vec::new() };
-        let found = self.list_offsets(&BTreeMap::from([(topic, partitions.to_vec())]), timestamp, READ_UNCOMMITTED)?;
+        let found =
+            self.list_offsets(&[(topic, partitions.to_vec())].collect_ordered(), timestamp, READ_UNCOMMITTED)?;
         let or_end = |(index, &offset): (usize, &i64)| if offset < 0 { ends[index] } else { offset };
         Ok(found[topic].iter().enumerate().map(or_end).collect())
     }
 
     /// Returns the last stable offset of each of `partitions`, like [`Cluster::offsets`].
     pub(crate) fn stable_offsets(&mut self, topic: &str, partitions: &[i32]) -> Result<Vec<i64>, KafkaError> {
-        let mut found = self.list_offsets(&BTreeMap::from([(topic, partitions.to_vec())]), LATEST, READ_COMMITTED)?;
+        let mut found = self.list_offsets(&[(topic, partitions.to_vec())].collect_ordered(), LATEST, READ_COMMITTED)?;
         Ok(found.remove(topic).unwrap_or_default())
     }
 
@@ -212,7 +213,7 @@ impl Cluster {
         let offsets = |(&topic, partitions): (&&'a str, &Vec<i32>)| {
             Ok((topic, partitions.iter().map(|&partition| offset(topic, partition)).collect::<Result<_, _>>()?))
         };
-        wanted.iter().map(offsets).collect()
+        wanted.iter().map(offsets).try_collect_ordered()
     }
 
     /// Returns the address that a node advertised in the latest metadata.
@@ -226,8 +227,11 @@ impl Cluster {
             .with_topics(topics.map(|topics| topics.iter().map(named).collect()))
             .with_allow_auto_topic_creation(false);
         let mut response = self.call_any(&request)?;
-        self.nodes =
-            response.brokers.iter().map(|node| (node.node_id.0, host_port(&node.host, node.port as u16))).collect();
+        self.nodes = response
+            .brokers
+            .iter()
+            .map(|node| (node.node_id.0, host_port(&node.host, node.port as u16)))
+            .collect_ordered();
         for topic in &mut response.topics {
             topic.partitions.sort_cold_by_key(|partition| partition.partition_index);
         }
@@ -255,7 +259,7 @@ impl Cluster {
             check(found.error_code, Some(&format!("failed to look up topic `{topic}`{hint}")))?;
             Ok((topic, found))
         };
-        topics.iter().map(take).collect()
+        topics.iter().map(take).try_collect_ordered()
     }
 
     /// Tries each known address once, the configured ones first.

@@ -8,6 +8,7 @@ use kafka_protocol::messages::describe_configs_response::DescribeConfigsResource
 use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{DescribeConfigsRequest, IncrementalAlterConfigsRequest, MetadataRequest};
+use walrus_common::collections::CollectOrdered;
 
 use super::{Cluster, KafkaError, To, check, text, topic_name};
 
@@ -95,7 +96,7 @@ pub(crate) fn describe_one(
 /// Returns the settings that are set on the topic, as opposed to defaults.
 pub(crate) fn overrides(cluster: &mut Cluster, topic: &str) -> Result<BTreeMap<String, String>, KafkaError> {
     let set = describe_one(cluster, topic)?.into_iter().filter(|setting| setting.config_source == SOURCE_TOPIC);
-    Ok(set.filter_map(|setting| Some((setting.name.to_string(), setting.value?.to_string()))).collect())
+    Ok(set.filter_map(|setting| Some((setting.name.to_string(), setting.value?.to_string()))).collect_ordered())
 }
 
 /// Returns the value of a setting that is in effect, whether the topic sets it or inherits it.
@@ -124,7 +125,7 @@ pub(crate) fn alter(
 /// Returns the value of each setting of a group, which need not exist.
 pub(crate) fn describe_group(cluster: &mut Cluster, group: &str) -> Result<BTreeMap<String, String>, KafkaError> {
     let all = describe_group_with_sources(cluster, group)?.into_iter();
-    Ok(all.map(|setting| (setting.name.to_string(), setting.value.unwrap_or_default().to_string())).collect())
+    Ok(all.map(|setting| (setting.name.to_string(), setting.value.unwrap_or_default().to_string())).collect_ordered())
 }
 
 /// Like [`describe_group`], but also tells where each value comes from.

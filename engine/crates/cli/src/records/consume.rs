@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::sync::Arc;
 
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::Filter;
 
 use super::consumer::{Consumer, Options, Selection};
@@ -189,7 +190,7 @@ impl ConsumeArgs {
 
     fn matching_names(&self, cluster: &mut Cluster) -> Result<Vec<String>, Failure> {
         let topics = cluster.metadata(None)?.topics;
-        let all: BTreeSet<&str> = topics.iter().filter(|topic| !topic.is_internal).map(name_of).collect();
+        let all: BTreeSet<&str> = topics.iter().filter(|topic| !topic.is_internal).map(name_of).collect_ordered();
         let mut names = Vec::new();
         for pattern in &self.topic {
             let regex = whole_name(pattern).map_err(Failure::Usage)?;

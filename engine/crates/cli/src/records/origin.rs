@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_client::ClientConfig;
+use walrus_common::collections::CollectOrdered;
 
 use super::offsets::{self, Offsets};
 use super::reader::{Ranges, Reader, all_partitions, stored_ranges};
@@ -46,7 +47,7 @@ impl Origin {
             Origin::Cluster(cluster, topic) => {
                 Ok(stored_ranges(&mut cluster.borrow_mut(), name_of(topic), partitions)?)
             }
-            Origin::Bucket(topic) => Ok(partitions.iter().map(|&index| (index, topic.range(index))).collect()),
+            Origin::Bucket(topic) => Ok(partitions.iter().map(|&index| (index, topic.range(index))).collect_ordered()),
         }
     }
 

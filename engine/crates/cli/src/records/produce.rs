@@ -9,6 +9,7 @@ use clap::builder::PossibleValuesParser;
 use kafka_protocol::messages::InitProducerIdRequest;
 use serde_json::json;
 use walrus_client::protocol::DEFAULT_MAX_FRAME_BYTES;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::{BatchBuilder, Compressor, HEADER_BYTES, Headers, RecordView};
 
 use super::input::{Input, Lines, parse_json};
@@ -279,7 +280,7 @@ impl<'a> Producer<'a> {
             }
             (partition, batch.into())
         });
-        let result = self.writer.send(batches.collect(), |partition, offset| {
+        let result = self.writer.send(batches.collect_ordered(), |partition, offset| {
             let count = pending[&partition].count();
             self.sequences[partition as usize] += count;
             (self.acknowledged, self.last_batch) = (self.acknowledged + count, (partition, offset));

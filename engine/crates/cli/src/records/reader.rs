@@ -13,7 +13,7 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::{AbortedTransaction, PartitionData};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_client::ClientConfig;
-use walrus_common::collections::SmallMap;
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::records::kafka::{Decoder, DecoderLimits, Header, RecordView, batches, has_checksum, views};
 
 use super::remote::RemoteTopic;
@@ -373,7 +373,7 @@ impl Round {
 pub(super) fn stored_ranges(cluster: &mut Cluster, topic: &str, partitions: &[i32]) -> Result<Ranges, KafkaError> {
     let starts = cluster.offsets(topic, partitions, EARLIEST)?;
     let ends = cluster.stable_offsets(topic, partitions)?;
-    Ok(partitions.iter().copied().zip(starts.into_iter().zip(ends).map(|(start, end)| start..end)).collect())
+    Ok(partitions.iter().copied().zip(starts.into_iter().zip(ends).map(|(start, end)| start..end)).collect_ordered())
 }
 
 /// Returns the numbers of a topic's partitions.

@@ -7,7 +7,7 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest, DescribeAclsResponse};
 use serde_json::{Value, json};
-use walrus_common::collections::SortCold;
+use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_security::SecurityError;
 use walrus_security::acl::{Acl, AclFilter, Operation, PatternType, Permission, Resource, ResourceType, WILDCARD};
 
@@ -227,7 +227,7 @@ fn load(cluster: &mut Cluster) -> Result<BTreeSet<Acl>, Failure> {
             })
         })
     });
-    Ok(acls.collect::<Result<_, SecurityError>>()?)
+    Ok(acls.try_collect_ordered::<_, _, SecurityError>()?)
 }
 
 fn list(session: &Session, selection: &Selection) -> Result<(), Failure> {

@@ -8,6 +8,7 @@ use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches, 
 use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
 use kafka_protocol::messages::{AlterClientQuotasRequest, DescribeClientQuotasRequest};
 use serde_json::{Value, json};
+use walrus_common::collections::CollectOrdered;
 use walrus_security::quota::{Entity, QuotaKind, Unit};
 
 use super::bare_name;
@@ -215,9 +216,9 @@ fn load(cluster: &mut Cluster) -> Result<BTreeMap<Entity, Limits>, KafkaError> {
             let kind = QuotaKind::from_name(&it.key)?;
             Some((kind, kind.key().unit.decode(it.value).ok()?.get()))
         });
-        Some((Entity::from_parts(parts)?, rates.collect()))
+        Some((Entity::from_parts(parts)?, rates.collect_ordered()))
     });
-    Ok(quotas.collect())
+    Ok(quotas.collect_ordered())
 }
 
 fn list(cluster: &mut Cluster, session: &Session) -> Result<(), Failure> {

@@ -10,6 +10,7 @@ use kafka_protocol::messages::alter_user_scram_credentials_request::{
 };
 use kafka_protocol::messages::{AlterUserScramCredentialsRequest, DescribeUserScramCredentialsRequest};
 use serde_json::{Value, json};
+use walrus_common::collections::CollectOrdered;
 use walrus_security::{Credential, Password, Scram, check_user_name};
 
 use super::credentials::ask_password;
@@ -63,7 +64,7 @@ pub(crate) fn load(cluster: &mut Cluster) -> Result<BTreeMap<String, Vec<Scram>>
             let mechanisms = user.credential_infos.iter().filter_map(|info| Scram::from_code(info.mechanism));
             (user.user.to_string(), mechanisms.collect())
         });
-        Ok(users.collect())
+        Ok(users.collect_ordered())
     })
 }
 

@@ -10,6 +10,7 @@ use reedline::{Completer, CompletionResult, Highlighter, Span, StyledText, Sugge
 use serde_json::Value;
 use walrus_client::ClientConfig;
 use walrus_client::protocol::Verb;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::types::split_partition;
 
 use super::help::BUILTINS;
@@ -156,7 +157,8 @@ fn text(help: Option<&clap::builder::StyledStr>) -> String {
 
 fn topic_names(session: &mut Session) -> Result<Vec<String>, Failure> {
     let rows: Vec<Value> = serde_json::from_str(session.client()?.topics()?).unwrap_or_default();
-    let names: BTreeSet<&str> = rows.iter().filter_map(|row| Some(split_partition(row["topic"].as_str()?).0)).collect();
+    let names: BTreeSet<&str> =
+        rows.iter().filter_map(|row| Some(split_partition(row["topic"].as_str()?).0)).collect_ordered();
     Ok(names.into_iter().map(String::from).collect())
 }
 

@@ -9,11 +9,12 @@ mod leaders;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use walrus_common::collections::SmallMap;
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::types::{NodeId, PartitionId, Rotation, SegmentUid};
 
 use self::leaders::Led;
-use crate::controller::placement::{self, LiveNodes};
+use crate::placement;
+use crate::placement::LiveNodes;
 use crate::state::{PartitionInfo, Phase, Replica, SegmentAt, State};
 
 /// Maximum number of steps of each kind in one plan.
@@ -22,9 +23,9 @@ const STEPS_MAX: usize = 1000;
 /// What the controller knows about the nodes when it places a segment.
 #[derive(Debug, Clone)]
 pub struct Leases {
-    pub(crate) live: LiveNodes,
+    pub live: LiveNodes,
     /// The nodes whose disks cannot accept records.
-    pub(crate) full: BTreeSet<NodeId>,
+    pub full: BTreeSet<NodeId>,
 }
 
 impl Leases {
@@ -50,8 +51,10 @@ pub fn expected_replicas(
     leader: NodeId,
 ) -> Vec<NodeId> {
     let up = state.nodes.iter().filter(|(node_id, _)| !down.contains(node_id));
-    let leases =
-        Leases { live: up.map(|(node_id, node)| (*node_id, node.incarnation_id)).collect(), full: BTreeSet::new() };
+    let leases = Leases {
+        live: up.map(|(node_id, node)| (*node_id, node.incarnation_id)).collect_ordered(),
+        full: BTreeSet::new(),
+    };
     let replicas = placement::next_replicas(state, &leases, replication_factor, leader);
     replicas.into_iter().map(|replica| replica.node_id).collect()
 }

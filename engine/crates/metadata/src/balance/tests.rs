@@ -34,7 +34,7 @@ fn balance(state: &mut State, live: &[u64], with_rotating: bool) -> usize {
         ..Closing::new(segment, 0, 0)
     };
     let plan = plan_handovers(state, &leases, |_| 0, with_rotating);
-    let closings: Vec<Closing> = plan.handovers.into_values().flatten().map(closing).collect();
+    let closings: Vec<Closing> = plan.handovers.into_iter().flat_map(|(_, handovers)| handovers).map(closing).collect();
     let count = closings.len();
     commit(state, &leases, Command::SealAndOpen { closings, at_ms: 0 });
     count

@@ -7,7 +7,7 @@ mod steps;
 use crate::state::{Command, Outcome, State};
 
 /// Reports that a node has applied `command`, resulting in `state`.
-pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
+pub fn applied(state: &State, command: &Command, outcome: &Outcome) {
     steps::applied(state, command, outcome);
     replicas::applied(state, command, outcome);
 }

@@ -297,7 +297,7 @@ pub enum Command {
     },
     /// Sets [`State::lease_limit`](crate::state::State::lease_limit). Proposed only by the Raft leader, for its term.
     SetLeaseLimit { ms: u32 },
-    /// Changes users, ACLs and quotas. Proposed by [`Metadata::change_access`](crate::Metadata::change_access).
+    /// Changes users, ACLs and quotas. Proposed by `Metadata::change_access`.
     ChangeAccess {
         changes: Vec<Change>,
         /// Random bytes, of which the state keeps the first that it gets.

@@ -66,6 +66,27 @@ pub fn cluster_in_racks(racks: &[&str]) -> State {
     state
 }
 
+/// Returns the command that registers a node with this generation and disk.
+pub(crate) fn register(node_id: u64, generation: u64, disk_id: &str) -> Command {
+    let info = NodeInfo {
+        rack: None,
+        generation,
+        disk_id: disk_id.into(),
+        incarnation_id: 1,
+        peer_address: "p".into(),
+        client_address: "c".into(),
+        listeners: BTreeMap::new(),
+        levels: walrus_common::level::Levels::default(),
+    };
+    Command::RegisterNode { node_id: NodeId(node_id), info }
+}
+
+/// Returns the command that registers a node whose release supports `levels`.
+pub fn release(node_id: u64, levels: &str) -> Command {
+    let Command::RegisterNode { node_id, info } = register(node_id, 0, "d") else { unreachable!() };
+    Command::RegisterNode { node_id, info: NodeInfo { levels: levels.parse().expect("is a range"), ..info } }
+}
+
 impl State {
     /// Returns the partition with a name such as `orders` or `orders/3`. For tests: panics if there is none.
     #[track_caller]

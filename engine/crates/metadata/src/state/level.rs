@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use walrus_common::collections::CollectOrdered;
 use walrus_common::level::Level;
 
 use super::{Outcome, State};
@@ -14,7 +15,7 @@ impl State {
         }
         // Nodes that are down or leaving count too, because they may still hold votes and replicas.
         let blocking = self.nodes.iter().filter(|(_, node)| !node.levels.contains(level));
-        let blocking: BTreeSet<_> = blocking.map(|(node_id, _)| *node_id).collect();
+        let blocking: BTreeSet<_> = blocking.map(|(node_id, _)| *node_id).collect_ordered();
         if blocking.is_empty() { Outcome::Applied(vec![true]) } else { Outcome::BlockedBy(blocking) }
     }
 
@@ -29,20 +30,15 @@ impl State {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use walrus_common::types::NodeId;
 
     use super::*;
-    use crate::state::tests::{register, run};
-    use crate::state::{Command, NodeInfo};
+    use crate::state::Command;
+    use crate::state::fixtures::release;
+    use crate::state::tests::run;
 
-    /// Returns the command that registers a node whose release supports `levels`.
-    pub(crate) fn release(node_id: u64, levels: &str) -> Command {
-        let Command::RegisterNode { node_id, info } = register(node_id, 0, "d") else { unreachable!() };
-        Command::RegisterNode { node_id, info: NodeInfo { levels: levels.parse().expect("is a range"), ..info } }
-    }
-
-    pub(crate) fn set(level: u32) -> Command {
+    fn set(level: u32) -> Command {
         Command::SetLevel { level: Level(level) }
     }
 

@@ -36,6 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+pub use walrus_common::counts::Loss;
 use walrus_common::level::{Level, is_default};
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_security::access::Access;
@@ -56,8 +57,9 @@ pub use self::segments::{ChainVersion, Segments};
 pub use self::survivor::{Holdings, Remains};
 pub use self::topics::TopicInfo;
 pub use self::transactions::TransactionBounds;
-use crate::lease;
-pub use walrus_common::counts::Loss;
+
+/// The default length of a lease, and the lease limit of a new cluster.
+pub const DEFAULT_LEASE_LENGTH: Duration = Duration::from_millis(1000);
 
 /// One lifetime of a node's process. Each start draws a new incarnation id, so a restarted process does not inherit the
 /// segments that its predecessor led or was recovering.
@@ -187,9 +189,9 @@ impl State {
         }
     }
 
-    /// Returns the length of the longest [lease](crate::lease) that any node may hold.
+    /// Returns the length of the longest lease that any node may hold.
     pub fn lease_limit(&self) -> Duration {
-        self.lease_limit_ms.map_or(lease::DEFAULT_LENGTH, lease::from_ms)
+        self.lease_limit_ms.map_or(DEFAULT_LEASE_LENGTH, |limit_ms| Duration::from_millis(limit_ms.into()))
     }
 
     /// Returns the target number of replicas: the replication factor, capped at the number of members.

@@ -34,11 +34,11 @@ impl SecurityModes {
         self.is_final
     }
 
-    pub(crate) fn of(&self, node_id: NodeId) -> SecurityMode {
+    pub fn of(&self, node_id: NodeId) -> SecurityMode {
         self.reported.get(&node_id).copied().unwrap_or(SecurityMode::Open)
     }
 
-    pub(crate) fn has_half_open_node(&self) -> bool {
+    pub fn has_half_open_node(&self) -> bool {
         self.reported.values().any(|mode| *mode == SecurityMode::HalfOpen)
     }
 }

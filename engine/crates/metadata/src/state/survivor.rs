@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use walrus_common::collections::CollectOrdered;
 use walrus_common::counts::records_between;
 use walrus_common::types::{Epoch, NodeId, PartitionId, SegmentUid};
 
@@ -52,8 +53,8 @@ impl State {
     }
 
     /// Declares all nodes but the `kept` ones dead, and fences the last segment of every partition.
-    pub(crate) fn keep_nodes(&mut self, kept: &BTreeSet<NodeId>) {
-        self.declared_dead = self.nodes.keys().copied().filter(|node_id| !kept.contains(node_id)).collect();
+    pub fn keep_nodes(&mut self, kept: &BTreeSet<NodeId>) {
+        self.declared_dead = self.nodes.keys().copied().filter(|node_id| !kept.contains(node_id)).collect_ordered();
         self.leaving = self.declared_dead.clone();
         self.commands += COMMANDS_SKIPPED;
         self.leave_bucket();
@@ -83,7 +84,7 @@ impl State {
     }
 
     /// Removes all nodes but `node_id`, and all records that it does not hold.
-    pub(crate) fn keep_only(&mut self, node_id: NodeId, info: NodeInfo, held: &Holdings, at_ms: u64) -> Vec<Remains> {
+    pub fn keep_only(&mut self, node_id: NodeId, info: NodeInfo, held: &Holdings, at_ms: u64) -> Vec<Remains> {
         let replica = Replica { node_id, disk_id: info.disk_id.clone() };
         // No process has this incarnation any longer, so the next start seals the new segments and opens its own.
         let next = Placement {
@@ -93,13 +94,13 @@ impl State {
             write_quorum: 1,
         };
         self.generations.insert(node_id, info.generation);
-        self.nodes = BTreeMap::from([(node_id, info)]);
+        self.nodes = [(node_id, info)].collect_ordered();
         self.leaving.clear();
         self.declared_dead.clear();
         self.leave_bucket();
         // The traces are sorted, so each partition ends up with its highest segment number.
         let traces = held.files.keys().chain(&held.fenced).map(|uid| (uid.partition_id, uid.position()));
-        let highest: BTreeMap<PartitionId, u64> = traces.collect::<BTreeSet<_>>().into_iter().collect();
+        let highest: BTreeMap<PartitionId, u64> = traces.collect_ordered::<BTreeSet<_>>().into_iter().collect_ordered();
         self.commands = self.commands.max(highest.keys().last().map_or(0, |id| id.0)) + COMMANDS_SKIPPED;
 
         let ids: Vec<PartitionId> = self.partitions.keys().copied().collect();

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
-use walrus_common::level::Levels;
 use walrus_common::types::{Epoch, Offset};
 
+pub(crate) use super::fixtures::register;
 use super::*;
 use crate::state::fixtures::topic_config;
 
@@ -51,20 +51,6 @@ fn move_to(segment: SegmentAt, offset: u64, generation: u64) -> Command {
     let moves =
         vec![CursorMove { group: "g".into(), cursor: CursorInfo { offset: Offset(offset), generation, used_ms: 0 } }];
     Command::CommitCursors { commits: vec![CursorCommit { segment, moves }] }
-}
-
-pub(crate) fn register(node_id: u64, generation: u64, disk_id: &str) -> Command {
-    let info = NodeInfo {
-        rack: None,
-        generation,
-        disk_id: disk_id.into(),
-        incarnation_id: 1,
-        peer_address: "p".into(),
-        client_address: "c".into(),
-        listeners: BTreeMap::new(),
-        levels: Levels::default(),
-    };
-    Command::RegisterNode { node_id: NodeId(node_id), info }
 }
 
 pub(crate) fn run(commands: &[Command]) -> (State, Vec<Outcome>) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::collections::CollectOrdered;
 use walrus_common::counts::Holes;
 use walrus_common::level::is_default;
 use walrus_common::types::{Offset, PartitionId};
@@ -219,6 +220,6 @@ impl State {
         }
         let ids = self.topics.remove(name).into_iter().flat_map(|topic| topic.partitions);
         let deleted = ids.filter_map(|id| self.partitions.remove(id));
-        Outcome::Deleted { leaders: deleted.map(|partition| partition.last().leader).collect() }
+        Outcome::Deleted { leaders: deleted.map(|partition| partition.last().leader).collect_ordered() }
     }
 }

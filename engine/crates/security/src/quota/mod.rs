@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU64;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use walrus_common::collections::CollectOrdered;
 
 pub use self::entity::{Entity, Parts};
 use crate::Principal;
@@ -136,7 +137,7 @@ fn to_pairs<S: Serializer>(quotas: &BTreeMap<Entity, Quota>, serializer: S) -> R
 }
 
 fn from_pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<Entity, Quota>, D::Error> {
-    Vec::<(Entity, Quota)>::deserialize(deserializer).map(BTreeMap::from_iter)
+    Vec::<(Entity, Quota)>::deserialize(deserializer).map(Vec::collect_ordered)
 }
 
 /// How the entity of a quota has matched a client id.

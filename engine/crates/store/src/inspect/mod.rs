@@ -10,6 +10,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use walrus_common::collections::CollectOrdered;
 use walrus_common::platform::atomic_file::sync_parent;
 use walrus_common::platform::disk::RealDisk;
 use walrus_common::types::{DirectoryStamp, Member, SegmentUid};
@@ -143,7 +144,7 @@ impl StoppedStore {
 
     /// Returns the number of records that each unsealed replica is known to have had.
     pub fn minimum_lengths(&self) -> Result<BTreeMap<SegmentUid, u64>, StoreError> {
-        Ok(self.fences()?.entries.into_values().map(|entry| (entry.uid, entry.length_min)).collect())
+        Ok(self.fences()?.entries.into_values().map(|entry| (entry.uid, entry.length_min)).collect_ordered())
     }
 
     /// Returns the path of a segment's file, which need not exist.
@@ -211,6 +212,7 @@ fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journ
         Finding { is_damage, ..Finding::damage(path, problem).at(position) }
     });
     let replayed = journal::parts_by_segment(if is_needed { &bytes } else { &[] }, id).into_iter();
-    let journaled = replayed.map(|(uid, parts)| (uid, parts.iter().map(|(at, batch)| (*at, batch.to_vec())).collect()));
-    (journaled.collect(), findings.chain(read_problem).collect())
+    let journaled =
+        replayed.map(|(uid, parts)| (uid, parts.iter().map(|(at, batch)| (*at, batch.to_vec())).collect_ordered()));
+    (journaled.collect_ordered(), findings.chain(read_problem).collect())
 }

@@ -10,9 +10,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use walrus_common::records::kafka::{Clipped, ClippedRecord};
+use walrus_context::access::{Operation, Resource, Session};
 use walrus_schemas::{Framed, Part, Registry, Schema, SchemaId};
-
-use crate::access::{Operation, Resource, Session};
 
 /// How long a request may wait for the registry, and how long it may spend decoding. Together they are well below the
 /// request's timeout. With a slow registry, the page therefore shows its records undecoded instead of timing out

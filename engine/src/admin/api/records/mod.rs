@@ -17,22 +17,23 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
+use walrus_broker::Broker;
+use walrus_broker::status::LOCKED_PARTITIONS_MAX;
+use walrus_broker::status::snapshot::Snapshot;
 use walrus_common::collections::SortCold;
 use walrus_common::records::kafka::ClipLimits;
 use walrus_common::types::Offset;
+use walrus_context::access::Session;
+use walrus_context::budget::turns;
+use walrus_context::budget::turns::Queue;
+use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{Loss, Phase};
+use walrus_partitions::partition::Partition;
 
 use self::decoding::Decoding;
 use self::read::{Message, Viewer};
 use super::{Api, PAGE_ROWS};
-use crate::access::Session;
 use crate::admin::routes::{BROWSED_PARTITIONS_MAX, Failure, Positions, Start};
-use crate::broker::Broker;
-use crate::budget::turns::{self, Queue};
-use crate::error::{BrokerError, ErrorKind};
-use crate::log::partition::Partition;
-use crate::status::LOCKED_PARTITIONS_MAX;
-use crate::status::snapshot::Snapshot;
 
 /// Maximum number of partitions that are read at once, by all viewers together.
 pub(super) const READS_MAX: usize = 4;

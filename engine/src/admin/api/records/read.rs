@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use walrus_broker::Broker;
 use walrus_common::platform::exec;
 use walrus_common::records::kafka::{self, ClipLimits, Clipped, ClippedRecord, Decoder, Filter, RecordReader, Scanner};
 use walrus_common::types::Offset;
+use walrus_context::error::BrokerError;
+use walrus_context::memory::decompression::DecoderPermit;
+use walrus_partitions::partition::Partition;
+use walrus_partitions::read::{ReadRequest, Records};
 use walrus_schemas::SchemaId;
 
 use super::decoding::{Decoded, Decoding, Missing};
 use super::{DETAIL, PREVIEW};
-use crate::broker::Broker;
-use crate::error::BrokerError;
-use crate::log::partition::Partition;
-use crate::log::read::{ReadRequest, Records};
-use crate::memory::decompression::DecoderPermit;
 
 /// Number of bytes per read. A read returns at least one batch, even if it is larger.
 const READ_BYTES: usize = 256 << 10;

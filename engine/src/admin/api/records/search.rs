@@ -9,15 +9,16 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 use walrus_common::records::kafka::Filter;
 use walrus_common::types::Offset;
+use walrus_context::access::Session;
+use walrus_context::budget::turns;
+use walrus_context::budget::turns::Queue;
+use walrus_context::error::BrokerError;
 
 use super::decoding::Decoding;
 use super::read::{self, DECODED_BYTES_MAX, Viewer};
 use super::{NO_LEADER, Source, TIMEOUT, timed_out};
-use crate::access::Session;
 use crate::admin::api::{Api, PAGE_ROWS};
 use crate::admin::routes::{BROWSED_PARTITIONS_MAX, Cursor, Failure, Search};
-use crate::budget::turns::{self, Queue};
-use crate::error::BrokerError;
 
 /// A request starts no read after this time.
 const STEP_TIME: Duration = Duration::from_millis(500);

@@ -4,12 +4,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use walrus_broker::forward::messages::{take_group, take_response, take_written};
 use walrus_common::level::{LevelTracker, Levels};
 use walrus_common::platform::net;
 use walrus_common::types::NodeId;
-use walrus_engine::broker::forward::messages::{take_group, take_response, take_written};
-use walrus_engine::log::replication::messages::next_message;
-use walrus_engine::log::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use walrus_partitions::replication::messages::next_message;
+use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use walrus_peer::backoff::Backoff;
 use walrus_peer::frame::{FRAME_BYTES_MAX, next_frame};
 use walrus_peer::handshake::Membership;

@@ -29,7 +29,7 @@ fn connect(broker: &TestBroker) -> Client {
 }
 
 /// Starts a broker that has the topic `t` with two partitions.
-fn start(change: impl FnOnce(&mut walrus_engine::config::Config)) -> TestBroker {
+fn start(change: impl FnOnce(&mut walrus_config::Config)) -> TestBroker {
     let broker = TestBroker::start_with(change);
     assert_eq!(broker.client().call("REGISTER t partitions=2"), "OK");
     broker

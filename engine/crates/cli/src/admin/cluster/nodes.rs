@@ -8,9 +8,9 @@ use walrus_client::protocol::metrics::BrokerMetrics;
 use walrus_client::protocol::status::{Contact, Member};
 use walrus_client::{Client, ClientConfig};
 use walrus_common::address::host_port;
-use walrus_common::collections::SmallMap;
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::types::NodeId;
-use walrus_metadata::{RaftMetrics, node_of};
+use walrus_raft::{RaftMetrics, node_of};
 
 use crate::admin::parse_reply;
 use crate::failure::Failure;
@@ -42,7 +42,7 @@ pub(super) fn endpoints(cluster: &mut Cluster) -> Result<SmallMap<NodeId, Endpoi
         let address = host_port(&node.host, node.port as u16);
         (NodeId(node.broker_id.0 as u64), Endpoint { address, is_down: node.is_fenced })
     });
-    Ok(endpoints.collect())
+    Ok(endpoints.collect_ordered())
 }
 
 pub(super) fn metrics(client: &mut Client) -> Result<NodeStatus, Failure> {
@@ -69,7 +69,7 @@ pub(super) fn all_metrics(config: &ClientConfig, nodes: &SmallMap<NodeId, Endpoi
     std::thread::scope(|scope| {
         let up = nodes.iter().filter(|(_, endpoint)| !endpoint.is_down);
         let threads: Vec<_> = up.map(|(node_id, endpoint)| scope.spawn(move || ask(*node_id, endpoint))).collect();
-        threads.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect()
+        threads.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect_ordered()
     })
 }
 

@@ -8,9 +8,10 @@ use walrus_client::protocol::ErrorCode;
 use walrus_client::protocol::status::{
     ClusterReport, Health, ImpairedPartitions, Member, Problem, ProblemKind, Severity, problems,
 };
+use walrus_common::collections::CollectOrdered;
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
-use walrus_metadata::node_of;
+use walrus_raft::node_of;
 
 use super::nodes::{self, NodeStatus};
 use crate::admin::partitions::{Disks, Partitions};
@@ -74,7 +75,7 @@ impl Status {
         let own = nodes::metrics(session.client()?)?;
         let mut report = reply.unwrap_or_else(|| without_majority(&own));
         // The reply of 0.3.0 lacks these.
-        report.voters = own.raft.membership_config.voter_ids().map(node_of).collect();
+        report.voters = own.raft.membership_config.voter_ids().map(node_of).collect_ordered();
         report.half_open = own.broker.half_open;
         if report.partitions.is_none() && !report.stale {
             report.partitions = Some(impaired(&Partitions::load(session)?));

@@ -11,7 +11,7 @@ use walrus_client::Client;
 use walrus_client::protocol::Retry;
 use walrus_client::protocol::status::{ClusterReport, Member, problems};
 use walrus_common::types::NodeId;
-use walrus_metadata::node_of;
+use walrus_raft::node_of;
 
 use super::nodes;
 use super::status::node_state;

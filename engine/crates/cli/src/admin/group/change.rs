@@ -9,6 +9,7 @@ use kafka_protocol::messages::{DeleteGroupsRequest, OffsetCommitRequest, OffsetD
 use serde_json::json;
 use walrus_client::protocol::SeekTo;
 use walrus_client::protocol::status::GroupKind;
+use walrus_common::collections::CollectOrdered;
 
 use super::load::{Group, Groups};
 use super::share;
@@ -66,7 +67,7 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
         loaded.retain(|group| group.kind == GroupKind::Share);
     }
     let is_share = args.share || loaded.iter().any(|group| group.kind == GroupKind::Share);
-    let reads: BTreeSet<&str> = loaded.iter().flat_map(Group::topics).collect();
+    let reads: BTreeSet<&str> = loaded.iter().flat_map(Group::topics).collect_ordered();
     let whole = |topic: &&str| Selection { topic: (*topic).into(), partition: None };
     let selections = if args.topic.is_empty() { reads.iter().map(whole).collect() } else { args.topic.clone() };
     if selections.is_empty() {
@@ -104,7 +105,7 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
     let (mut table, mut rows) = (Table::new(&["TOPIC", ">PARTITION", ">FROM", ">TO"]), Vec::new());
     for (topic, offsets) in &moves {
         let known = owner(topic).into_iter().flat_map(|group| &group.partitions).filter(|it| it.topic == *topic);
-        let previous: BTreeMap<i32, u64> = known.filter_map(|it| Some((it.partition, it.offset?))).collect();
+        let previous: BTreeMap<i32, u64> = known.filter_map(|it| Some((it.partition, it.offset?))).collect_ordered();
         for (index, offset) in offsets {
             let previous = previous.get(index);
             table.row(&[topic.clone(), index.to_string(), or_dash(previous), offset.to_string()]);

@@ -11,7 +11,7 @@ use serde::Serialize;
 use walrus_client::protocol::share_group::{Lock, Member, ShareGroup, Unfinished};
 use walrus_client::protocol::status::{GroupKind, GroupRow};
 use walrus_client::{Client, ErrorCode};
-use walrus_common::collections::SortCold;
+use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_common::types::Offset;
 
 use super::share::{self, is_share_group};
@@ -77,7 +77,7 @@ type KafkaGroup = (DescribedGroup, String, Offsets);
 impl Group {
     fn new(name: String, kind: GroupKind, members: Vec<Member>, offsets: &Offsets, all: &Partitions) -> Self {
         let mut owners: BTreeMap<(String, i32), Option<&Member>> =
-            offsets.keys().map(|key| (key.clone(), None)).collect();
+            offsets.keys().map(|key| (key.clone(), None)).collect_ordered();
         for member in &members {
             for (topic, indices) in &member.assignment {
                 owners.extend(indices.iter().map(|index| ((topic.clone(), *index), Some(member))));
@@ -168,7 +168,7 @@ impl Group {
     }
 
     pub(super) fn topics(&self) -> BTreeSet<&str> {
-        self.partitions.iter().map(|it| it.topic.as_str()).collect()
+        self.partitions.iter().map(|it| it.topic.as_str()).collect_ordered()
     }
 }
 
@@ -251,7 +251,7 @@ impl Groups {
     }
 
     pub(super) fn warn_if_unavailable(&self, output: &Output) {
-        let topics: BTreeSet<&str> = self.loaded.iter().flat_map(Group::topics).collect();
+        let topics: BTreeSet<&str> = self.loaded.iter().flat_map(Group::topics).collect_ordered();
         self.partitions.warn_if_unavailable(output, |topic| topics.contains(topic));
     }
 }
@@ -295,7 +295,7 @@ fn kafka_groups(
                 })
             });
             let protocol = if consumer_type.contains(&group.group_id) { "consumer" } else { "classic" };
-            all.push((group, protocol.to_owned(), offsets.collect()));
+            all.push((group, protocol.to_owned(), offsets.collect_ordered()));
         }
     }
     Ok((all, share_names))

@@ -10,6 +10,7 @@ use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableT
 use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
 use kafka_protocol::messages::{CreatePartitionsRequest, CreateTopicsRequest};
 use serde_json::json;
+use walrus_common::collections::CollectOrdered;
 use walrus_metadata::state::OWNER;
 
 use super::settings::{self, Changes, Durability, FLUSH, Setting, SettingArgs, Settings};
@@ -154,7 +155,7 @@ fn send_creation(
 
 fn settings_of(topic: &CreatableTopicResult) -> Settings {
     let configs = topic.configs.iter().flatten();
-    configs.map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source))).collect()
+    configs.map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source))).collect_ordered()
 }
 
 pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failure> {
@@ -224,5 +225,5 @@ fn change_settings(
         return Ok(());
     }
     let changes = changes.iter().map(|(name, value)| (name.as_str(), value.as_deref()));
-    crate::kafka::settings::alter(cluster, topic, &changes.collect(), validate_only)
+    crate::kafka::settings::alter(cluster, topic, &changes.collect_ordered(), validate_only)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use serde::Serialize;
+use walrus_common::collections::CollectOrdered;
 
 use crate::failure::Failure;
 use crate::kafka::settings::{SOURCE_TOPIC, describe, describe_one};
@@ -69,7 +70,7 @@ impl SettingArgs {
                 return Err(Failure::Usage(format!("{earlier} and {flag} both change {name}; remove one of them")));
             }
         }
-        Ok(all.into_iter().map(|(_, name, value)| (name.to_owned(), value)).collect())
+        Ok(all.into_iter().map(|(_, name, value)| (name.to_owned(), value)).collect_ordered())
     }
 }
 
@@ -147,7 +148,10 @@ pub(super) fn load(
     topics: &[&str],
     keys: Option<&[&str]>,
 ) -> Result<BTreeMap<String, Option<Settings>>, KafkaError> {
-    Ok(describe(cluster, topics, keys)?.into_iter().map(|(topic, all)| (topic, all.as_deref().map(by_name))).collect())
+    Ok(describe(cluster, topics, keys)?
+        .into_iter()
+        .map(|(topic, all)| (topic, all.as_deref().map(by_name)))
+        .collect_ordered())
 }
 
 /// Reads all settings of one topic.
@@ -156,7 +160,10 @@ pub(super) fn load_one(cluster: &mut Cluster, topic: &str) -> Result<Settings, K
 }
 
 fn by_name(settings: &[DescribeConfigsResourceResult]) -> Settings {
-    settings.iter().map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source))).collect()
+    settings
+        .iter()
+        .map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source)))
+        .collect_ordered()
 }
 
 /// Returns true if the topic fsyncs every write.

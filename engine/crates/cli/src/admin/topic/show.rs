@@ -8,6 +8,7 @@ use kafka_protocol::messages::BrokerId;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use serde::Serialize;
 use walrus_client::protocol::status::{Condition, PartitionRow};
+use walrus_common::collections::CollectOrdered;
 use walrus_common::types::Offset;
 
 use super::settings::{self, CLEANUP_POLICY, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
@@ -174,8 +175,12 @@ fn rows(
 pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure> {
     let mut cluster = Cluster::connect(&session.config)?;
     let metadata = cluster.metadata(None)?;
-    let topics: BTreeMap<&str, &MetadataResponseTopic> =
-        metadata.topics.iter().filter(|topic| internal || !topic.is_internal).map(|it| (name_of(it), it)).collect();
+    let topics: BTreeMap<&str, &MetadataResponseTopic> = metadata
+        .topics
+        .iter()
+        .filter(|topic| internal || !topic.is_internal)
+        .map(|it| (name_of(it), it))
+        .collect_ordered();
     let names: Vec<&str> = topics.keys().copied().collect();
     let shown = [CLEANUP_POLICY, RETENTION_MS, RETENTION_BYTES, FLUSH[0], FLUSH[1]];
     let settings = settings::load(&mut cluster, &names, Some(&shown))?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::types::Offset;
 
 use crate::admin::count;
@@ -33,7 +34,7 @@ pub(super) fn run(session: &mut Session, args: &TrimArgs) -> Result<(), Failure>
         return Err(Failure::Refused(format!("`{topic}` is an internal topic, which the cluster trims by itself")));
     }
     let mut offsets: BTreeMap<i32, u64> =
-        selection.resolve(&mut cluster, args.before, "--before")?.into_iter().collect();
+        selection.resolve(&mut cluster, args.before, "--before")?.into_iter().collect_ordered();
     let partitions = Partitions::load(session)?;
     let doomed =
         |index: i32, offset: u64| partitions.get(topic, index).map_or(0, |it| it.records_in(Offset(0)..Offset(offset)));

@@ -7,7 +7,7 @@ use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use kafka_protocol::messages::{DescribeProducersRequest, DescribeTransactionsRequest, ListTransactionsRequest};
 use serde::Serialize;
-use walrus_common::collections::SortCold;
+use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_metadata::state::INTERNAL_TOPICS;
 
 use crate::admin::partitions::Partitions;
@@ -98,7 +98,7 @@ pub(crate) fn transactions(cluster: &mut Cluster, all: bool) -> Result<Vec<Trans
         };
         // Each node lists the ids that it coordinates, so the list is complete only if no coordinator is missing.
         let nodes: Vec<i32> = match topic {
-            Some(topic) => by_leader(&topic, 0..topic.partitions.len() as i32)?.into_keys().collect(),
+            Some(topic) => by_leader(&topic, 0..topic.partitions.len() as i32)?.keys().copied().collect(),
             None => cluster.metadata(Some(&[]))?.brokers.iter().map(|node| node.node_id.0).collect(),
         };
         let mut found = Vec::new();
@@ -167,7 +167,7 @@ pub(super) fn open_everywhere(
     only: Option<&Selection>,
     mut skipped: impl FnMut(KafkaError),
 ) -> Vec<Open> {
-    let topics: BTreeSet<&str> = partitions.iter().map(|(topic, _, _)| topic).collect();
+    let topics: BTreeSet<&str> = partitions.iter().map(|(topic, _, _)| topic).collect_ordered();
     let mut found = Vec::new();
     for topic in topics {
         let mut unstable = partitions.unstable(topic);

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use walrus_common::collections::CollectOrdered;
+
 use crate::failure::Failure;
 use crate::kafka_image::boolean;
 
@@ -20,7 +22,7 @@ impl Environment {
             let name = if name.starts_with("KAFKA_") { name.to_uppercase().replace('.', "_") } else { name };
             (name, value.trim().to_owned())
         });
-        Environment(normalized.filter(|(_, value)| !value.is_empty()).collect())
+        Environment(normalized.filter(|(_, value)| !value.is_empty()).collect_ordered())
     }
 
     pub(super) fn has(&self, name: &str) -> bool {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use walrus_bucket::{Manifest, SegmentObject};
+use walrus_common::collections::CollectOrdered;
 use walrus_metadata::state::TopicConfig;
 
 use super::create::register_pairs;
@@ -53,7 +54,8 @@ pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Resul
             let url = &catalog.url;
             Failure::Refused(format!("{failure}. The restore is incomplete; run it with --remote {url} to resume it"))
         })?;
-        let next_offsets: BTreeMap<_, _> = targets.iter().map(|target| (target.name, &target.next_offsets)).collect();
+        let next_offsets: BTreeMap<_, _> =
+            targets.iter().map(|target| (target.name, &target.next_offsets)).collect_ordered();
         fields["next_offsets"] = json!(next_offsets);
         ("restored", records)
     };
@@ -267,7 +269,7 @@ impl<'a> Target<'a> {
         progress: &Progress<'_>,
     ) -> Result<u64, Failure> {
         let starts = self.from.ranges().map(|(partition, range)| (partition, range.start));
-        destination.trim(&mut mirror, &starts.collect())?;
+        destination.trim(&mut mirror, &starts.collect_ordered())?;
         let mut decoder = ChunkDecoder::new();
         let mut records = 0;
         let mut pace = Pace::new(self.name);
@@ -298,7 +300,7 @@ impl<'a> Target<'a> {
 /// always get a value, so that the new cluster's defaults cannot delete what was restored.
 fn settings_of(config: &TopicConfig) -> BTreeMap<String, String> {
     let set = config.inherited.iter().chain(&config.overrides);
-    let mut settings: BTreeMap<_, _> = set.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let mut settings: BTreeMap<_, _> = set.map(|(name, value)| (name.clone(), value.clone())).collect_ordered();
     let limit = |limit: Option<u64>| limit.map_or_else(|| "-1".to_owned(), |limit| limit.to_string());
     let policy = if config.ignores_retention { "compact" } else { "delete" };
     settings.entry("cleanup.policy".into()).or_insert_with(|| policy.into());

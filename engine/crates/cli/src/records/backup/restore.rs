@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::batches;
 
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Topic};
@@ -184,7 +185,8 @@ impl RestoreArgs {
 
 /// Fails if a group of `topics` cannot take its offsets, which are committed only after the records have been written.
 fn check_groups(cluster: &mut Cluster, topics: &[&Topic]) -> Result<(), Failure> {
-    let groups: BTreeSet<&str> = topics.iter().flat_map(|topic| topic.groups.keys()).map(String::as_str).collect();
+    let groups: BTreeSet<&str> =
+        topics.iter().flat_map(|topic| topic.groups.keys()).map(String::as_str).collect_ordered();
     if groups.is_empty() {
         return Ok(());
     }

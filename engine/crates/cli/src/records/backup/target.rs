@@ -6,6 +6,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
+use walrus_common::collections::CollectOrdered;
 
 use super::Progress;
 use super::manifest::Topic;
@@ -97,7 +98,7 @@ impl<'a> Target<'a> {
         dir: &Path,
         progress: &Progress<'_>,
     ) -> Result<u64, Failure> {
-        destination.trim(&mut mirror, &(0..).zip(self.ranges.iter().map(|range| range.start)).collect())?;
+        destination.trim(&mut mirror, &(0..).zip(self.ranges.iter().map(|range| range.start)).collect_ordered())?;
         let mut decoder = ChunkDecoder::new();
         let mut present = 0;
         let mut chunks = Vec::new();

@@ -14,7 +14,7 @@ use kafka_protocol::messages::CreatePartitionsRequest;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::protocol::Request;
 use walrus_client::ClientConfig;
-use walrus_common::collections::SmallMap;
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::records::kafka::copy::Copier;
 
 use self::send::{Leader, Pending};
@@ -162,7 +162,10 @@ impl Destination {
             expired_ends: vec![0; partitions],
             leaders: Vec::new(),
         };
-        self.send(&mut topic, (0..partitions as i32).map(|partition| (partition, Pending::default())).collect())?;
+        self.send(
+            &mut topic,
+            (0..partitions as i32).map(|partition| (partition, Pending::default())).collect_ordered(),
+        )?;
         Ok(topic)
     }
 
@@ -180,7 +183,7 @@ impl Destination {
         }
         copies.retain(|_, (out, _)| !out.is_empty());
         let pending = copies.into_iter().map(|(partition, (out, end))| (partition, Pending::new(out, end)));
-        self.send(topic, pending.collect())
+        self.send(topic, pending.collect_ordered())
     }
 
     /// Raises the log start offsets of partitions. One that ends before its new start is empty afterwards.
@@ -195,9 +198,9 @@ impl Destination {
             return Ok(());
         }
         // This fails unless the topic is still the mirror. `DeleteRecords` would trim any topic with its name.
-        self.send(topic, holes.iter().map(|hole| (hole.partition, Pending::default())).collect())?;
+        self.send(topic, holes.iter().map(|hole| (hole.partition, Pending::default())).collect_ordered())?;
         self.append(topic, &holes)?;
-        let mut offsets = holes.iter().map(|hole| (hole.partition, hole.offsets.end as u64)).collect();
+        let mut offsets = holes.iter().map(|hole| (hole.partition, hole.offsets.end as u64)).collect_ordered();
         self.cluster.retry(|cluster| delete_records(cluster, &topic.name, &mut offsets))?;
         holes.iter().for_each(|hole| topic.starts[hole.partition as usize] = hole.offsets.end);
         Ok(())

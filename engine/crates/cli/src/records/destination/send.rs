@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use walrus_client::ClientConfig;
-use walrus_common::collections::SmallMap;
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::records::kafka::{Header, batches};
 
 use super::{Destination, MirrorTopic};
@@ -178,5 +178,5 @@ fn plan(
             partitions.push(PartitionCopies { index, batches: rest.batches.slice(..*bytes - before) });
         }
     }
-    Ok(requests.into_iter().map(|(leader, (partitions, _))| (leader.clone(), partitions)).collect())
+    Ok(requests.into_iter().map(|(leader, (partitions, _))| (leader.clone(), partitions)).collect_ordered())
 }

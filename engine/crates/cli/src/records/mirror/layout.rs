@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use walrus_common::collections::CollectOrdered;
+
 use super::pool::Pool;
 use super::replicas;
 use super::survey::Pair;
@@ -29,7 +31,7 @@ impl Layout {
     /// Reads the layouts of `names`, in the same order. Waits up to the request timeout for missing leaders.
     pub(super) fn read(cluster: &mut Cluster, names: &[&str]) -> Result<Vec<Layout>, KafkaError> {
         let topics = cluster.retry(|cluster| cluster.try_topics(names))?;
-        let wanted = topics.iter().map(|(&name, topic)| (name, all_partitions(topic))).collect();
+        let wanted = topics.iter().map(|(&name, topic)| (name, all_partitions(topic))).collect_ordered();
         let starts = cluster.list_offsets(&wanted, EARLIEST, READ_UNCOMMITTED)?;
         let stable = cluster.list_offsets(&wanted, LATEST, READ_COMMITTED)?;
         let ends = cluster.list_offsets(&wanted, LATEST, READ_UNCOMMITTED)?;
@@ -82,7 +84,7 @@ impl Layouts {
             };
             Ok(names.into_iter().zip(sources).map(both).collect())
         })?;
-        Ok(all.into_iter().collect())
+        Ok(all.into_iter().collect_ordered())
     }
 
     pub(super) fn source(&self) -> &Layout {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
-use walrus_common::collections::SortCold;
+use walrus_common::collections::{CollectOrdered, SortCold};
 
 use super::pool::Pool;
 use super::replicas::Replication;
@@ -102,7 +102,7 @@ pub(super) fn alter_each(
     let mut rejections = Vec::new();
     if !changes.is_empty() && attempt(changes)?.is_some() {
         for (&name, &value) in changes {
-            let Some(message) = attempt(&BTreeMap::from([(name, value)]))? else { continue };
+            let Some(message) = attempt(&[(name, value)].collect_ordered())? else { continue };
             let cause = message.strip_prefix(&format!("{name}: ")).unwrap_or(&message);
             let reason = format!("Walrus rejects {name}={} ({cause})", value.unwrap_or("(default)"));
             rejections.push(Rejection { name: name.to_owned(), reason });
@@ -122,7 +122,7 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn new(described: &[DescribeConfigsResourceResult]) -> Self {
-        let mut values: BTreeMap<_, _> = ALWAYS.into_iter().chain(IF_SET).map(|name| (name, None)).collect();
+        let mut values: BTreeMap<_, _> = ALWAYS.into_iter().chain(IF_SET).map(|name| (name, None)).collect_ordered();
         let mut omitted = Vec::new();
         for setting in described {
             let name = setting.name.as_str();
@@ -188,7 +188,7 @@ impl Settings {
         topic: &str,
         validate_only: bool,
     ) -> Result<Vec<Rejection>, KafkaError> {
-        let changes = self.values.iter().map(|(name, value)| (*name, value.as_deref())).collect();
+        let changes = self.values.iter().map(|(name, value)| (*name, value.as_deref())).collect_ordered();
         alter_each(&changes, |changes| alter(cluster, topic, changes, validate_only))
     }
 
@@ -227,7 +227,7 @@ impl BothSettings {
             let both = sources.iter().zip(copies).map(|(it, copy)| BothSettings { source: Settings::new(it), copy });
             Ok(names.into_iter().map(str::to_owned).zip(both).collect())
         })?;
-        Ok(all.into_iter().collect())
+        Ok(all.into_iter().collect_ordered())
     }
 
     pub(super) fn source(&self) -> &Settings {
@@ -272,7 +272,7 @@ fn describe_all(
 
 /// Returns true if two texts stand for one value. Brokers differ in how they write ratios and lists.
 pub(super) fn is_same_value(one: &str, other: &str) -> bool {
-    let items = |list: &str| list.split(',').map(|item| item.trim().to_owned()).collect::<BTreeSet<_>>();
+    let items = |list: &str| list.split(',').map(|item| item.trim().to_owned()).collect_ordered::<BTreeSet<_>>();
     let ratio = |text: &str| text.parse::<f64>().ok().filter(|ratio| (0.0..=1.0).contains(ratio)).map(f64::to_bits);
     one == other || ratio(one).is_some() && ratio(one) == ratio(other) || items(one) == items(other)
 }

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use walrus_common::collections::CollectOrdered;
+
 use super::compare::{Depth, Doubt, Span, Verdict, compare};
 use super::finding::Finding;
 use super::layout::{Bounds, Layouts};
@@ -128,7 +130,7 @@ impl Survey {
     /// Fails if a pattern matches nothing.
     pub(super) fn load(selection: &Selection, pool: &mut Pool<'_>) -> Result<Self, Failure> {
         let mut topics = selection.in_source(pool.source())?;
-        let mut names: BTreeSet<String> = selection.in_walrus(pool.destination())?.into_iter().collect();
+        let mut names: BTreeSet<String> = selection.in_walrus(pool.destination())?.into_iter().collect_ordered();
         names.extend(topics.keys().cloned());
         let names: Vec<String> = names.into_iter().collect();
         let states = pool.map(&names, |_, destination, name| destination.state(name))?;

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 
 use serde_json::json;
 use walrus_client::protocol::share_group::ShareGroup;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::{Headers, RecordView};
 
 use self::newer_values::{NewerValues, Standing};
@@ -76,7 +77,9 @@ impl RedriveArgs {
             skipped: 0,
         };
         // A user who may not store the position must fail before the first copy, or each attempt would repeat it.
-        run.store_positions(ranges.iter().map(|(partition, range)| (*partition, range.start as u64)).collect())?;
+        run.store_positions(
+            ranges.iter().map(|(partition, range)| (*partition, range.start as u64)).collect_ordered(),
+        )?;
         let result = run.copy_all(session, &Reader::start(&session.config, &topic, ranges, false));
         let verb = if self.dry_run { "would copy" } else { "copied" };
         let mut message = format!("{verb} {} from `{from}`", count(run.copied, "dead letter"));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use walrus_bucket::{Bucket, BucketError, CONFLICT, Folder};
-use walrus_common::collections::SortCold;
+use walrus_common::collections::{CollectOrdered, SortCold};
 
 use super::choice::{Choice, Found, choose};
 use super::{ReadOptions, RemoteTopic, Requests, ahead, unusable};
@@ -99,7 +99,7 @@ impl Catalog {
             ));
         }
         let assemble = |found| Arc::new(assemble(requests, &folder, found, &doubts, options));
-        let topics = by_name.into_iter().map(|(name, found)| (name, assemble(found))).collect();
+        let topics = by_name.into_iter().map(|(name, found)| (name, assemble(found))).collect_ordered();
         Ok(Catalog { cluster_id: cluster_id.to_owned(), url: folder.url(), topics, unreadable, options, written_ms })
     }
 

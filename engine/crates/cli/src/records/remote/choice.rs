@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use walrus_bucket::{BucketError, Folder, Labels, Manifest, ObjectName, SegmentObject, tile};
-use walrus_common::collections::SortCold;
+use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_common::counts::outside_gaps;
 use walrus_common::types::{Offset, PartitionId};
 
@@ -123,7 +123,7 @@ impl Listed {
     /// Adds the segments that continue a manifest, and puts other copies in the place of its missing ones.
     async fn extend(&self, mut manifest: Manifest, doubts: &mut Vec<String>) -> Result<Manifest, BucketError> {
         let (present, missing): (Vec<_>, Vec<_>) = manifest.segments.iter().copied().partition(|it| self.has(it));
-        let numbers: BTreeSet<u64> = missing.iter().map(|segment| segment.number).collect();
+        let numbers: BTreeSet<u64> = missing.iter().map(|segment| segment.number).collect_ordered();
         let (attempt, swaps, end) = (manifest.attempt, manifest.swaps, manifest.end);
         let is_of_use = |name: &ObjectName| matches!(name, ObjectName::Segment(_, number) if name.attempt() > attempt || numbers.contains(number));
         let Labels { intact, unlabelled } =

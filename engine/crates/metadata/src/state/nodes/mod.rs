@@ -53,7 +53,7 @@ impl State {
     }
 
     /// Returns true if this is the node's registered incarnation.
-    pub(crate) fn is_current(&self, node_id: NodeId, incarnation_id: u64) -> bool {
+    pub fn is_current(&self, node_id: NodeId, incarnation_id: u64) -> bool {
         self.nodes.get(&node_id).is_some_and(|node| node.incarnation_id == incarnation_id)
     }
 

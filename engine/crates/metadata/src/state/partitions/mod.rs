@@ -21,6 +21,7 @@ use std::ops::Index;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize, Serializer};
+use walrus_common::collections::CollectOrdered;
 use walrus_common::types::PartitionId;
 
 pub use self::index::PartitionIndex;
@@ -188,7 +189,7 @@ impl Default for Partitions {
 impl From<BTreeMap<PartitionId, Box<PartitionInfo>>> for Partitions {
     fn from(stored: BTreeMap<PartitionId, Box<PartitionInfo>>) -> Self {
         let totals = Totals::of(stored.values().map(Box::as_ref));
-        let by_id = stored.into_iter().map(|(id, partition)| (id, partition.into())).collect();
+        let by_id = stored.into_iter().map(|(id, partition)| (id, partition.into())).collect_ordered();
         Partitions { by_id, totals, ..Partitions::default() }
     }
 }

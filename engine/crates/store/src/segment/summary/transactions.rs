@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::{Decision, Header, Producer};
 
 /// The part of a transaction that ends in a segment.
@@ -117,7 +118,8 @@ impl TransactionIndex {
 
     /// Forgets the records from index `count` on.
     pub(super) fn cut(&mut self, count: u64) {
-        self.open = self.open_at(count).map(|(producer, first)| (producer.id, (producer.epoch, first))).collect();
+        self.open =
+            self.open_at(count).map(|(producer, first)| (producer.id, (producer.epoch, first))).collect_ordered();
         let kept = self.ended.len() - self.ended_from(count).len();
         self.ended.truncate(kept);
         self.first_ended.retain(|_, (end, _)| *end < count);

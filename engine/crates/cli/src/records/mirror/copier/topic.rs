@@ -10,7 +10,7 @@ use std::sync::Arc;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::fetch_response::PartitionData;
-use walrus_common::collections::SmallMap;
+use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::records::kafka::{batches, has_checksum};
 
 use super::FETCH_BYTES;
@@ -61,7 +61,7 @@ impl TopicCopy {
         }
         let partition =
             |index| (index, Partition { time_lag: TimeLag::load(times.get(&index)), ..Partition::default() });
-        let partitions = share.map(partition).collect();
+        let partitions = share.map(partition).collect_ordered();
         Ok(TopicCopy { planned: Arc::clone(planned), leaders: topic.leaders.clone(), mirror, partitions })
     }
 
@@ -261,7 +261,7 @@ impl TopicCopy {
         let Some(retention) = self.planned.settings.tombstone_retention() else { return Ok(()) };
         let unsaved =
             |(&index, it): (&i32, &Partition)| Some((index, it.time_lag.unsaved(self.end(index), retention)?));
-        let times: Offsets = self.partitions.iter().filter_map(unsaved).collect();
+        let times: Offsets = self.partitions.iter().filter_map(unsaved).collect_ordered();
         let name = &self.planned.topic.name;
         offsets::commit(destination.cluster(), &tombstones::group_of(name), name, &times)?;
         times.keys().for_each(|&index| self.partitions.entry(index).or_default().time_lag.mark_saved());
@@ -293,7 +293,7 @@ impl TopicCopy {
             // Kafka also answers "out of range" to an epoch that it no longer knows.
             self.partitions.entry(index).or_default().last_batch = None;
         }
-        Ok(partitions.iter().copied().zip(starts).collect())
+        Ok(partitions.iter().copied().zip(starts).collect_ordered())
     }
 
     fn confirm_identity(&self, source: &mut Source) -> Result<(), Failure> {

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use kafka_protocol::messages::DescribeShareGroupOffsetsRequest;
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
+use walrus_common::collections::CollectOrdered;
 
 pub(super) use self::transfer::Transfer;
 use super::finding::Finding;
@@ -137,7 +138,7 @@ pub(super) struct Groups {
 impl Groups {
     /// Reads the source's groups that have members or offsets in the topics of `pairs`.
     pub(super) fn in_source(pool: &mut Pool<'_>, pairs: &[&Pair]) -> Result<Self, Failure> {
-        let topics: BTreeSet<&str> = pairs.iter().map(|pair| pair.name()).collect();
+        let topics: BTreeSet<&str> = pairs.iter().map(|pair| pair.name()).collect_ordered();
         let listed = pool.source().query(offsets::list_groups)?;
         let read = |cluster: &mut Cluster, listed: &ListedGroup| {
             let mut group = Group::new(Kind::of(listed));
@@ -170,7 +171,7 @@ impl Groups {
             // The list also lacks the groups that the user may not describe. Asking for one fails, as it must: it would
             // otherwise pass for empty. A share group's settings do the same below.
             if listed.contains_key(name) || group.kind == Kind::Consumer {
-                group.read_offsets(cluster, name, &original.offsets.keys().map(String::as_str).collect())?;
+                group.read_offsets(cluster, name, &original.offsets.keys().map(String::as_str).collect_ordered())?;
             }
             if group.kind == Kind::Share {
                 group.read_settings(cluster, name)?;
@@ -229,7 +230,7 @@ impl Groups {
     /// be further in Walrus, and afterwards it must not be behind.
     pub(super) fn compare(&self, copies: &Groups, pairs: &[&Pair]) -> Vec<Finding> {
         let promoted = pairs.iter().filter(|pair| pair.stage() == Stage::Promoted);
-        let promoted: BTreeSet<&str> = promoted.map(|pair| pair.name()).collect();
+        let promoted: BTreeSet<&str> = promoted.map(|pair| pair.name()).collect_ordered();
         let mut findings: Vec<Finding> = self.unreadable().chain(copies.unreadable()).collect();
         for (name, group) in &self.by_name {
             let Some(copy) = copies.by_name.get(name) else { continue };

@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use walrus_common::collections::CollectOrdered;
+
 use super::{Group, Groups, Kind};
 use crate::admin::group::share;
 use crate::failure::Failure;
@@ -70,7 +72,7 @@ impl Transfer {
                 review.reject(&Rejection::unknown(setting), &format!("share group {name}"));
             }
             let mut values: BTreeMap<String, String> =
-                group.settings_unlike(copy).map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+                group.settings_unlike(copy).map(|(name, value)| (name.to_owned(), value.to_owned())).collect_ordered();
             let is_promoted = |topic: &String| settings.get(topic).is_some_and(|it| it.source().takes_dead_letters());
             let dead_letter_topic = values.get(DEAD_LETTER_TOPIC).filter(|topic| is_promoted(topic)).cloned();
             if dead_letter_topic.is_some() {
@@ -135,12 +137,12 @@ impl Transfer {
 
     /// Returns the topics that must be promoted before [`Transfer::name_dead_letter_topics`].
     pub(in crate::records::mirror) fn dead_letter_topics(&self) -> BTreeSet<&str> {
-        self.changes.iter().filter_map(|change| change.dead_letter_topic.as_deref()).collect()
+        self.changes.iter().filter_map(|change| change.dead_letter_topic.as_deref()).collect_ordered()
     }
 
     pub(in crate::records::mirror) fn name_dead_letter_topics(&self, cluster: &mut Cluster) -> Result<(), KafkaError> {
         for Change { group, dead_letter_topic, .. } in self.changes.iter().filter(|it| it.dead_letter_topic.is_some()) {
-            alter_group(cluster, group, &BTreeMap::from([(DEAD_LETTER_TOPIC, dead_letter_topic.as_deref())]), false)?;
+            alter_group(cluster, group, &[(DEAD_LETTER_TOPIC, dead_letter_topic.as_deref())].collect_ordered(), false)?;
         }
         Ok(())
     }
@@ -148,7 +150,7 @@ impl Transfer {
 
 impl Change {
     fn setting_changes(&self) -> BTreeMap<&str, Option<&str>> {
-        self.settings.iter().map(|(name, value)| (name.as_str(), Some(value.as_str()))).collect()
+        self.settings.iter().map(|(name, value)| (name.as_str(), Some(value.as_str()))).collect_ordered()
     }
 
     fn make(&self, cluster: &mut Cluster) -> Result<(), Failure> {
@@ -159,8 +161,8 @@ impl Change {
         if !self.settings.is_empty() {
             alter_group(cluster, &self.group, &self.setting_changes(), false)?;
         }
-        let starts = |offsets: &Offsets| offsets.iter().map(|(&index, it)| (index, it.offset as u64)).collect();
-        let moves = self.offsets.iter().map(|(topic, offsets)| (topic.clone(), starts(offsets))).collect();
+        let starts = |offsets: &Offsets| offsets.iter().map(|(&index, it)| (index, it.offset as u64)).collect_ordered();
+        let moves = self.offsets.iter().map(|(topic, offsets)| (topic.clone(), starts(offsets))).collect_ordered();
         if !self.offsets.is_empty() {
             cluster.retry(|cluster| share::seek(cluster, &self.group, &moves))?;
         }

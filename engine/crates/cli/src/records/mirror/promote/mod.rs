@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use serde_json::json;
+use walrus_common::collections::CollectOrdered;
 
 pub(super) use self::review::Review;
 use super::compare::Depth;
@@ -129,7 +130,8 @@ impl PromoteArgs {
         let outdated = review.check_settings(pool, &pairs, &before.layouts, &settings)?;
         let catches_up = !self.dry_run && review.obstacles().is_empty();
         let behind = pairs.iter().filter(|it| outdated.contains(it.name()) || before.layouts[it.name()].is_behind());
-        let behind: topics::Topics = behind.map(|pair| (pair.name().to_owned(), pair.topic().clone())).collect();
+        let behind: topics::Topics =
+            behind.map(|pair| (pair.name().to_owned(), pair.topic().clone())).collect_ordered();
         if catches_up && !behind.is_empty() {
             run::catch_up(session, pool.source(), &self.selection, &behind)?;
         }
@@ -207,7 +209,7 @@ impl PromoteArgs {
 /// Copies the groups, and promotes the topics at the ends that `snapshot` has.
 fn promote(pool: &mut Pool<'_>, pairs: &[&Pair], snapshot: &Snapshot, transfer: &Transfer) -> Result<(), Failure> {
     let groups = offsets::list_groups(pool.destination().cluster())?;
-    let groups: BTreeSet<&str> = groups.iter().map(|group| group.group_id.as_str()).collect();
+    let groups: BTreeSet<&str> = groups.iter().map(|group| group.group_id.as_str()).collect_ordered();
     let promote_all = |pool: &mut Pool<'_>, pairs: &[&Pair]| {
         pool.map(pairs, |_, destination, pair| {
             if groups.contains(tombstones::group_of(pair.name()).as_str()) {

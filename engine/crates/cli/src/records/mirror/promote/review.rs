@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use walrus_common::collections::CollectOrdered;
+
 use super::Snapshot;
 use crate::failure::Failure;
 use crate::kafka::KafkaError;
@@ -130,7 +132,7 @@ impl<'a> Review<'a> {
                 Err(error) => self.obstacles.add(format!("the settings of `{name}` cannot be set: {error}")),
             }
         }
-        Ok(outdated.into_iter().map(|(name, _)| name.to_owned()).collect())
+        Ok(outdated.into_iter().map(|(name, _)| name.to_owned()).collect_ordered())
     }
 
     /// Checks that the copies end where the source does, if the promotion `has_caught_up`.

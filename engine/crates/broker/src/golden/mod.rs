@@ -1,0 +1,61 @@
+//! Pins forwarded requests, their responses and their errors. See [`walrus_common::golden`].
+
+use bytes::Bytes;
+use walrus_common::golden::{self, written};
+use walrus_common::types::{Epoch, Offset, PartitionId, SegmentUid};
+use walrus_context::error::{BrokerError, ErrorKind};
+use walrus_metadata::state::SegmentAt;
+use walrus_partitions::read::Records;
+use walrus_store::SplitPolicy;
+
+use super::BrokerResponse;
+use super::forward::messages::{
+    BrokerRequest, Remainder, WriteOutcome, put_batch_group, put_group, put_response, put_written,
+};
+use super::share_groups::peers;
+
+#[test]
+fn forwarded_requests() {
+    golden::check::<BrokerRequest<'_>>(include_str!("level1/requests.json"));
+}
+
+#[test]
+fn requests_for_share_groups() {
+    golden::check::<peers::Request>(include_str!("level3/queue_requests.json"));
+    golden::check_except::<peers::Response>(include_str!("level3/queue_responses.json"), &["NotShareGroup"]);
+}
+
+#[test]
+fn error_kinds() {
+    golden::check::<ErrorKind>(include_str!("level1/error_kinds.json"));
+}
+
+#[test]
+fn forwarded_writes_and_responses() {
+    let at = SegmentAt { uid: SegmentUid { partition_id: PartitionId(2), number: 3 }, epoch: Epoch(4) };
+    let error = || BrokerError::new(ErrorKind::DiskFull, "full");
+    let groups = [SplitPolicy::AllOrNone, SplitPolicy::UpToLimit]
+        .map(|take| written(|out| put_group(out, "orders/1", at, take, &[b"a", b"bc"])));
+    let outcomes = [Remainder::Nothing, Remainder::NotLeader, Remainder::Rejected(error())]
+        .map(|rest| written(|out| put_written(out, &WriteOutcome { first_offset: Offset(5), stored: 6, rest })));
+    let read = Records { next_offset: Offset(5), count: 1, chunks: vec![Bytes::from_static(b"\x01\0\0\0a").into()] };
+    let responses = [
+        Ok(BrokerResponse::Done),
+        Ok(BrokerResponse::Record { partition: 2, offset: Offset(5), payload: "a".into() }),
+        Ok(BrokerResponse::NoRecord),
+        Ok(BrokerResponse::Json("{}".into())),
+        Ok(BrokerResponse::Records(read)),
+        Ok(BrokerResponse::NotLeader),
+        Ok(BrokerResponse::TooLarge { bytes: 7 }),
+        Err(error()),
+    ];
+    let responses = responses.map(|response| written(|out| put_response(out, &response)));
+    golden::check_bytes(include_str!("level1/forwarded.hex"), groups.into_iter().chain(outcomes).chain(responses));
+}
+
+#[test]
+fn forwarded_batches() {
+    let at = SegmentAt { uid: SegmentUid { partition_id: PartitionId(2), number: 3 }, epoch: Epoch(4) };
+    let group = written(|out| put_batch_group(out, "orders/1", at, b"abc"));
+    golden::check_bytes(include_str!("level3/forwarded_batch.hex"), [group]);
+}

@@ -1,0 +1,118 @@
+//! Collects the [`ClusterReport`], without visiting the healthy partitions.
+
+use serde::Serialize;
+use walrus_client::protocol::status::{ClusterReport, Contact, Member, NodeReport, Problem, problems};
+use walrus_common::collections::{CollectOrdered, SmallMap};
+use walrus_common::types::NodeId;
+use walrus_context::access::{Operation, Resource, Session, topic_of};
+use walrus_context::error::BrokerError;
+use walrus_partitions::in_sync::ReplicaStates;
+use walrus_raft::node_of;
+
+use super::Status;
+use super::peers::{Request, Response};
+
+/// The reply to `CLUSTER status`.
+#[derive(Serialize)]
+pub struct Verdict {
+    #[serde(flatten)]
+    pub report: ClusterReport,
+    pub problems: Vec<Problem>,
+}
+
+impl Verdict {
+    /// Judges the cluster, without naming what `session` may not describe.
+    pub fn of(mut report: ClusterReport, session: &Session) -> Self {
+        report.redact(
+            |partition| session.allows(Operation::Describe, topic_of(partition)),
+            |group| session.allows(Operation::Describe, Resource::Group(group)),
+        );
+        Verdict { problems: problems(&report), report }
+    }
+}
+
+/// What a scrape knows about the cluster.
+pub struct Scraped {
+    /// The cluster report, in which only this node's entry has a node report.
+    pub report: ClusterReport,
+    /// Number of partitions in which this node lacks records.
+    pub lagging_partitions: u64,
+}
+
+impl Status {
+    /// Handles `CLUSTER status`. Fails unless this node can catch up with the metadata.
+    pub async fn verdict(&self, session: &Session) -> Result<Verdict, BrokerError> {
+        self.broker.context.metadata.catch_up().await?;
+        Ok(Verdict::of(self.cluster().await, session))
+    }
+
+    /// Asks every node for its report and for the state of its replicas.
+    pub(crate) async fn cluster(&self) -> ClusterReport {
+        let had_lease = self.broker.context.lease.is_valid();
+        let (responses, states) = tokio::join!(self.ask(self.members(), Request::Node), self.replica_lag());
+        let reports = responses.into_iter().filter_map(|(node_id, response)| match response {
+            Response::Node(report) => Some((node_id, report)),
+            _ => None,
+        });
+        self.combine(had_lease, &states, reports.collect_ordered(), &Contact::Silent)
+    }
+
+    /// Like [`Status::cluster`], but asks the other nodes only for the state of their replicas.
+    pub async fn scraped(&self) -> Scraped {
+        let (context, me) = (&self.broker.context, self.broker.context.config.node_id);
+        let had_lease = context.lease.is_valid();
+        let states = self.replica_lag().await;
+        let own = [(me, Box::new(self.node_report()))].collect_ordered();
+        Scraped {
+            report: self.combine(had_lease, &states, own, &Contact::NotAsked),
+            lagging_partitions: context.metadata.view(|state| states.lagging_partitions(state, me).len() as u64),
+        }
+    }
+
+    async fn replica_lag(&self) -> ReplicaStates {
+        let me = self.broker.context.config.node_id;
+        self.broker.replica_lag(|state| state.nodes.keys().copied().chain([me]).collect_ordered()).await
+    }
+
+    /// Builds the cluster report from the nodes' responses. A node that has reported on its replicas but is missing
+    /// from `reports` gets the contact status `otherwise`.
+    fn combine(
+        &self,
+        had_lease: bool,
+        states: &ReplicaStates,
+        mut reports: SmallMap<NodeId, Box<NodeReport>>,
+        otherwise: &Contact,
+    ) -> ClusterReport {
+        let context = &self.broker.context;
+        let voters = context.metadata.raft_metrics().membership_config.voter_ids().map(node_of).collect_ordered();
+        let excluded = context.metadata.excluded_nodes();
+        let half_open = context.metadata.is_half_open();
+        // A node without a lease does not ask the others about their replicas, so the report is stale if the lease was
+        // missing before or after the requests.
+        let stale = !had_lease || !context.lease.is_valid();
+        context.metadata.view(|state| {
+            let nodes = state.nodes.iter().map(|(&node_id, node)| {
+                let unreported = || if states.has_report(node_id) { otherwise.clone() } else { Contact::Down };
+                Member {
+                    node_id,
+                    min_level: node.levels.min,
+                    max_level: node.levels.max,
+                    leaving: state.leaving.contains(&node_id),
+                    excluded: !stale && excluded.contains(&node_id),
+                    contact: reports.remove(&node_id).map_or_else(unreported, Contact::Reported),
+                    is_cut_off: false,
+                }
+            });
+            let (nodes, partitions) = (nodes.collect(), Some(self.degraded.impaired(state, states)));
+            ClusterReport {
+                node_id: context.config.node_id,
+                stale,
+                level: state.level,
+                voters,
+                half_open,
+                nodes,
+                partitions,
+            }
+        })
+    }
+}

@@ -1,0 +1,166 @@
+//! The value ranges of the settings, and the constraints between them.
+
+use tracing_subscriber::EnvFilter;
+use walrus_common::types::{NodeId, PARTITIONS_MAX};
+use walrus_schemas::{Address, Registry};
+
+use super::memory::BATCH_OVERHEAD_BYTES;
+use super::{CLIENT_FRAME_BYTES_MAX, Config, KeySource, OauthIssuer};
+
+/// Lower limit for `--request-memory-bytes`: enough for the replies that one connection can have queued.
+const REQUEST_MEMORY_BYTES_MIN: usize = 1 << 20;
+
+/// An invalid setting.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{flag}: {problem}")]
+pub struct ConfigError {
+    /// The flag, including its leading dashes.
+    pub flag: &'static str,
+    /// What is wrong with its value.
+    pub problem: String,
+}
+
+pub(crate) fn require(holds: bool, flag: &'static str, problem: &str) -> Result<(), ConfigError> {
+    if holds { Ok(()) } else { Err(ConfigError { flag, problem: problem.to_owned() }) }
+}
+
+/// Returns true if a URL has a user or a password before its host.
+fn has_login(url: &str) -> bool {
+    // Look for `@` anywhere after the scheme. A secret key may contain slashes, so the first slash does not reliably
+    // end the host part.
+    url.split_once("://").is_some_and(|(scheme, rest)| scheme != "file" && rest.contains('@'))
+}
+
+impl Config {
+    /// Checks value ranges and the constraints between settings.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        require(self.node_id != NodeId::NONE, "--node-id", "node ids start at 1")?;
+        require(self.node_id < NodeId(65_536), "--node-id", "node ids must be below 65536")?;
+        EnvFilter::try_new(&self.log_filter)
+            .map_err(|error| ConfigError { flag: "--log", problem: error.to_string() })?;
+        let partitions = 1..=PARTITIONS_MAX;
+        require(partitions.contains(&self.kafka_partitions), "--kafka-partitions", "must be 1 to 10,000")?;
+        require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;
+        require(
+            !(self.has_peers() && self.remote_storage.as_ref().is_some_and(|url| url.starts_with("file:"))),
+            "--remote-storage",
+            "a directory works only on a single node, because every node reads what the others offload; use s3://",
+        )?;
+        self.reject_credentials()?;
+        require(self.offload_bytes_per_second >= 1, "--offload-bytes-per-second", "must be at least 1")?;
+        require(
+            (self.monitor_check_ms..=30 * 24 * 3_600_000).contains(&self.remote_delete_delay_ms)
+                || self.remote_storage.is_none(),
+            "--remote-delete-delay-ms",
+            "must be at least --monitor-check-ms, so that the nodes detect a copy of the cluster first, and at \
+             most 30 days",
+        )?;
+        require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
+        require(self.share_state_bytes >= 1 << 20, "--share-state-bytes", "must be at least 1 MiB (1048576)")?;
+        require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
+        require(self.group_member_bytes >= 1 << 20, "--group-member-bytes", "must be at least 1 MiB (1048576)")?;
+        require(
+            self.transaction_state_bytes >= 1 << 20,
+            "--transaction-state-bytes",
+            "must be at least 1 MiB (1048576)",
+        )?;
+        require(
+            (1..=self.group_max_session_timeout_ms).contains(&self.group_min_session_timeout_ms),
+            "--group-min-session-timeout-ms",
+            "must be at least 1 and at most --group-max-session-timeout-ms",
+        )?;
+        require(
+            (100..=3_600_000).contains(&self.group_consumer_session_timeout_ms),
+            "--group-consumer-session-timeout-ms",
+            "must be from 100 to 3,600,000",
+        )?;
+        require(
+            self.group_initial_rebalance_delay_ms <= 300_000,
+            "--group-initial-rebalance-delay-ms",
+            "must be at most 300,000",
+        )?;
+        require(
+            (1..=i32::MAX as u64).contains(&self.transaction_max_timeout_ms),
+            "--transaction-max-timeout-ms",
+            "must be from 1 to 2,147,483,647",
+        )?;
+        require(self.segment_entries >= 1, "--max-segment-entries", "must be at least 1")?;
+        require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
+        require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;
+        require(self.flush_interval_ms >= 1, "--flush-interval-ms", "must be at least 1")?;
+        require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
+        require(self.compaction_bytes_per_second >= 1, "--compaction-bytes-per-second", "must be at least 1")?;
+        require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
+        require((300..=60_000).contains(&self.election_timeout_ms), "--election-timeout-ms", "must be 300 to 60,000")?;
+        require(
+            (self.election_timeout_ms..=60_000).contains(&self.lease_timeout_ms),
+            "--lease-timeout-ms",
+            "must be at most 60,000 and at least --election-timeout-ms, or every election would interrupt all writes",
+        )?;
+        let is_name = |rack: &String| (1..=255).contains(&rack.len());
+        require(self.rack.as_ref().is_none_or(is_name), "--rack", "must have 1 to 255 bytes")?;
+        require(self.balance_delay_ms >= 100, "--balance-delay-ms", "must be at least 100")?;
+        // Balancing pauses after each fetch of 1 MiB to keep to this rate, and repair runs in the same task. A very low
+        // rate would therefore hold up repair.
+        let is_too_slow = (1..1_000_000).contains(&self.balance_bytes_per_second);
+        require(!is_too_slow, "--balance-bytes-per-second", "must be 0 or at least 1000000")?;
+        require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
+        require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
+        require(self.max_frame_bytes >= 1024, "--max-frame-bytes", "must be at least 1024")?;
+        require(
+            self.max_frame_bytes <= CLIENT_FRAME_BYTES_MAX,
+            "--max-frame-bytes",
+            "must be at most 128 MiB (134217728), or the largest frame could not be replicated",
+        )?;
+        require(
+            self.write_buffer_bytes / 2 >= self.max_frame_bytes + BATCH_OVERHEAD_BYTES,
+            "--write-buffer-bytes",
+            "must be at least twice --max-frame-bytes plus 128 KiB, or the largest frame could never be stored",
+        )?;
+        require(
+            self.request_memory_bytes >= REQUEST_MEMORY_BYTES_MIN.max(4 * self.max_frame_bytes),
+            "--request-memory-bytes",
+            "must be at least four times --max-frame-bytes, and at least 1 MiB",
+        )?;
+        require(
+            self.read_buffer_bytes <= self.request_memory_bytes / 4,
+            "--read-buffer-bytes",
+            "must be at most a quarter of --request-memory-bytes, or there would be no memory to read requests",
+        )?;
+        self.schema_registry_address()?;
+        self.validate_addresses()?;
+        self.validate_security()?;
+        require(self.idle_timeout_ms >= 1, "--idle-timeout-ms", "must be at least 1")?;
+        require(self.frame_timeout_ms >= 1, "--frame-timeout-ms", "must be at least 1")
+    }
+
+    /// Rejects credentials in the URLs of `--remote-storage` and `--oauth-issuer`. They would not be used, and clients
+    /// could read them with `DescribeConfigs`.
+    fn reject_credentials(&self) -> Result<(), ConfigError> {
+        require(
+            !self.remote_storage.as_deref().is_some_and(has_login),
+            "--remote-storage",
+            "the URL must not contain credentials; use the AWS_* variables",
+        )?;
+        let issuer_has_login = |it: &OauthIssuer| {
+            has_login(&it.rules.issuer) || matches!(&it.keys, KeySource::Url(url) if has_login(&url.to_string()))
+        };
+        require(
+            !self.oauth_issuers.iter().any(issuer_has_login),
+            "--oauth-issuer",
+            "a URL must not contain credentials",
+        )
+    }
+
+    /// Reads the files that `--schema-registry` names, if it is set. Does not connect.
+    pub fn open_schema_registry(&self) -> Result<Option<Registry>, ConfigError> {
+        let open = |address| Registry::open(&address, self.security_dir.is_some());
+        let registry = self.schema_registry_address()?.map(open).transpose();
+        registry.map_err(|problem| ConfigError { flag: "--schema-registry", problem })
+    }
+
+    fn schema_registry_address(&self) -> Result<Option<Address>, ConfigError> {
+        let address = self.schema_registry.as_deref().map(str::parse).transpose();
+        address.map_err(|problem: &str| ConfigError { flag: "--schema-registry", problem: problem.to_owned() })
+    }
+}

@@ -1,0 +1,65 @@
+//! What every layer of a node shares, from the partitions up.
+//!
+//! [`Context`] holds the settings, the cluster's metadata, the lease and the connections to other nodes. The modules own
+//! the state that all clients draw on: [`budget`], [`memory`] and [`owners`] limit what they can hold, [`access`] decides
+//! what they may do, and [`metrics`] counts what they did. [`error`] is the error that both protocols translate, and
+//! [`shutdown`] stops the node's tasks in stages.
+
+pub mod access;
+pub mod budget;
+pub mod connection_number;
+pub mod error;
+pub mod memory;
+pub mod metrics;
+mod owners;
+pub mod shutdown;
+
+use std::time::Duration;
+
+use walrus_config::Config;
+use walrus_peer::Peers;
+use walrus_peer::service::Services;
+use walrus_raft::Metadata;
+use walrus_raft::lease::Lease;
+
+use crate::connection_number::ConnectionCounter;
+use crate::owners::Owners;
+use crate::shutdown::Shutdown;
+
+/// The node-wide values and handles. None is replaced while the node runs, and each guards its own state.
+pub struct Context {
+    pub config: Config,
+    /// The Raft-replicated metadata: partitions, their segments and cursors.
+    pub metadata: Metadata,
+    pub owners: Owners,
+    /// This node may acknowledge writes only while the lease is valid.
+    pub lease: Lease,
+    /// Connections to other nodes.
+    pub peers: Peers,
+    /// Requests to other nodes.
+    pub services: Services,
+    /// Numbers the connections of clients.
+    pub connections: ConnectionCounter,
+    pub shutdown: Shutdown,
+}
+
+impl Context {
+    pub fn new(config: Config, metadata: Metadata) -> Self {
+        Context {
+            config,
+            owners: Owners::new(metadata.clone()),
+            lease: metadata.lease(),
+            peers: metadata.peers(),
+            services: Services::new(metadata.peers()),
+            metadata,
+            connections: ConnectionCounter::default(),
+            shutdown: Shutdown::default(),
+        }
+    }
+
+    /// Returns the timeout for a request to another node, multiplied by the current [backoff](walrus_peer::backoff)
+    /// factor, which grows while the cluster is overloaded.
+    pub fn scaled(&self, timeout: Duration) -> Duration {
+        self.peers.backoff().scale(timeout)
+    }
+}

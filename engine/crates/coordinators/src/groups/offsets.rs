@@ -1,0 +1,155 @@
+//! The coordinator's operations on committed offsets: committing, fetching and deleting them.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use tokio::time::Instant;
+use walrus_common::collections::CollectOrdered;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::PartitionId;
+
+use super::coordinator::Coordinator;
+use super::group::Group;
+use super::owners::with_owner;
+use super::records::{Committed, Event, StoredOffset, TopicPartition};
+use super::state::{State, tombstones};
+use super::{CommittingMember, GroupError, Positions};
+
+impl Coordinator {
+    /// Handles `OffsetCommit`. `offsets` are keyed by partition id. `member` may be `None` only if the group has no
+    /// members. A group without an owner becomes that of `user`.
+    pub async fn commit(
+        &self,
+        name: &str,
+        member: Option<CommittingMember<'_>>,
+        offsets: &[(PartitionId, Committed)],
+        user: Option<&str>,
+    ) -> Result<(), GroupError> {
+        let time_ms = now_ms();
+        let stored = offsets.iter().map(|(id, committed)| (*id, StoredOffset::new(*id, committed.clone(), time_ms)));
+        let offsets = self.name_partitions(stored)?;
+        self.state
+            .change(|state, now| {
+                state.check_takes_offsets(name)?;
+                match (member, state.group(name, now)) {
+                    (Some(member), group) => self.check_commit(group.ok(), member, &offsets, now)?,
+                    (None, Ok(group)) if !group.has_no_members() => return Err(GroupError::UnknownMember),
+                    (None, _) => {}
+                }
+                if !self.may_grow(state, name, user, state.growth(name, &offsets)) {
+                    return Err(GroupError::TooManyOffsets);
+                }
+                let known = state.groups.get(name).map(|group| &group.offsets);
+                let changes = offsets.iter().filter(|(partition, offset)| {
+                    offset.is_some()
+                        || state.pending.has(name, partition)
+                        || known.is_some_and(|known| known.contains_key(partition))
+                });
+                let event = |(partition, offset)| Event::Offset { group: name.to_owned(), partition, offset };
+                let events = changes.cloned().map(event).collect();
+                Ok((with_owner(state, name, user, events), ()))
+            })
+            .await
+    }
+
+    /// Checks that a member may commit these offsets. `group` is `None` if it does not exist.
+    pub(super) fn check_commit<T>(
+        &self,
+        group: Option<&mut Group>,
+        CommittingMember { id, instance_id, generation, may_have_epoch }: CommittingMember<'_>,
+        offsets: &[(TopicPartition, T)],
+        now: Instant,
+    ) -> Result<(), GroupError> {
+        // With `group.protocol=consumer`, librdkafka sends a member id even if it assigns its partitions manually.
+        if generation < 0 && group.as_ref().is_none_or(|group| group.has_no_members()) {
+            return Ok(());
+        }
+        let group = group.ok_or(GroupError::UnknownGroupOfMember)?;
+        let Some(consumer) = &group.consumer else {
+            return group.classic.renew_session(id, instance_id, generation, now);
+        };
+        let checked = self.context.metadata.view(|metadata| {
+            let partitions = offsets.iter().filter_map(|(at, _)| Some((metadata.topics.get(&at.topic)?.id, at.index)));
+            consumer.check_commit(id, generation, partitions)
+        });
+        if may_have_epoch || checked == Err(GroupError::UnknownMember) {
+            checked
+        } else {
+            Err(GroupError::CommitWithoutEpoch)
+        }
+    }
+
+    /// Replaces partition ids with names. Drops deleted partitions, and keeps the last value of a repeated one.
+    pub(super) fn name_partitions<T>(
+        &self,
+        by_id: impl Iterator<Item = (PartitionId, T)>,
+    ) -> Result<Vec<(TopicPartition, T)>, GroupError> {
+        let by_id: BTreeMap<PartitionId, T> = by_id.collect_ordered();
+        self.context.metadata.view(|metadata| {
+            if by_id.last_key_value().is_some_and(|(id, _)| !metadata.has_assigned(*id)) {
+                // The request was forwarded by a node with newer metadata, which retries it.
+                return Err(GroupError::NotCoordinator);
+            }
+            Ok(by_id.into_iter().filter_map(|(id, value)| Some((TopicPartition::of(metadata, id)?, value))).collect())
+        })
+    }
+
+    /// Handles `OffsetDelete`. Keeps the offsets of the topics that a member subscribes to, and returns those topics.
+    /// Fails with [`GroupError::NotEmpty`] if the members are not consumers.
+    pub async fn delete_offsets(
+        &self,
+        name: &str,
+        partition_ids: &[PartitionId],
+    ) -> Result<HashSet<String>, GroupError> {
+        let partitions = self.name_partitions(partition_ids.iter().map(|id| (*id, ())))?;
+        self.state
+            .change(|state, now| {
+                let group = state.group(name, now).map_err(|_| GroupError::UnknownGroup)?;
+                let subscribed = match group.subscribed_topics() {
+                    Some(subscribed) => subscribed,
+                    // A consumer whose subscription cannot be decoded may read any topic.
+                    None if group.classic.has_consumers() => {
+                        partitions.iter().map(|(at, ())| at.topic.clone()).collect()
+                    }
+                    None => return Err(GroupError::NotEmpty),
+                };
+                tracing::info!(group = ?name, "deleting committed offsets at a client's request");
+                let unread = partitions.iter().map(|(at, ())| at).filter(|at| !subscribed.contains(&at.topic));
+                let (offsets, pending) = (&state.groups[name].offsets, &state.pending);
+                let known = unread.filter(|at| offsets.contains_key(at) || pending.has(name, at));
+                Ok((tombstones(name, known), subscribed))
+            })
+            .await
+    }
+
+    /// Handles `OffsetFetch`: returns a group's committed offsets by partition id.
+    ///
+    /// The leader epoch is omitted from an offset that a member may resume from. The records that the member then
+    /// fetches have no leader epoch. franz-go and librdkafka before 2.3 treat a position without an epoch as older than
+    /// a committed one that has an epoch, so they would never commit again.
+    pub async fn offsets(&self, name: &str) -> Result<HashMap<PartitionId, Committed>, GroupError> {
+        let offsets = |state: &State| {
+            let Some(group) = state.groups.get(name) else { return HashMap::new() };
+            let committed = |offset: &StoredOffset| {
+                let leader_epoch = offset.committed.leader_epoch.filter(|_| !group.may_resume_from(offset));
+                (offset.partition_id, Committed { leader_epoch, ..offset.committed.clone() })
+            };
+            group.offsets.values().map(committed).collect()
+        };
+        let (found, last) = self.state.read(|state, _| Ok(offsets(state))).await?;
+        self.state.confirm(last).await?;
+        Ok(found)
+    }
+
+    /// Returns the committed offsets of all groups, or of the group named by `only`.
+    pub async fn positions(&self, only: Option<&str>) -> Result<Vec<Positions>, GroupError> {
+        let (found, last) = self.state.read(|state, now| Ok(state.positions(only, now))).await?;
+        self.state.confirm(last).await?;
+        Ok(found)
+    }
+
+    /// Returns the committed offsets held in memory, without replaying the log. They may be stale, so use them for
+    /// monitoring only.
+    pub fn known_positions(&self) -> Vec<Positions> {
+        self.state.peek(|state| state.positions(None, Instant::now())).unwrap_or_default()
+    }
+}

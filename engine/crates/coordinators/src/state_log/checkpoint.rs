@@ -1,0 +1,83 @@
+//! Keeps the log short. A checkpoint appends the current state again, interleaved with new events, and then trims the
+//! older records.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use walrus_common::records::kafka::Entry;
+use walrus_common::types::Offset;
+use walrus_metadata::state::Command;
+
+use super::{NotLeader, Replayed, StateLog, StateMachine};
+
+/// A checkpoint appends at most this many entries at once.
+const CHECKPOINT_KEYS_MAX: usize = 1000;
+/// A checkpoint adds no further entry to an append of this size.
+const CHECKPOINT_BYTES_MAX: u64 = 1 << 20;
+
+impl<S: StateMachine> StateLog<S> {
+    /// Returns true if the log has grown by about a segment, and is twice as large as the state.
+    #[cfg_attr(feature = "testing", visibility::make(pub))]
+    pub(super) fn is_checkpoint_due(&self, replayed: &Replayed<S>) -> bool {
+        let records = replayed.end.since(self.partition.offsets().log_start_offset);
+        replayed.bytes > self.checkpoint_after_bytes.max(2 * replayed.live_bytes)
+            || records >= self.partition.config().segment_entries.max(2 * replayed.state.event_count())
+    }
+
+    pub(super) fn start_checkpoint(self: &Arc<Self>, replayed: &mut Replayed<S>, upto: Offset) {
+        replayed.bytes = 0;
+        let checkpointing: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).checkpoint(upto));
+        tokio::spawn(checkpointing);
+    }
+
+    /// Appends each entry's current state, and then trims the log before `upto`.
+    async fn checkpoint(self: Arc<Self>, upto: Offset) {
+        // Run one checkpoint at a time. Rewriting a large state can fill a segment, and that rollover would otherwise
+        // start another checkpoint.
+        let Ok(_checkpointing) = self.checkpointing.try_lock() else { return };
+        // After a failure, a later rollover tries again.
+        if self.rewrite().await.is_ok() {
+            let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
+            if let Err(error) = self.context.metadata.propose(trim).await {
+                tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a checkpoint");
+            }
+        }
+    }
+
+    /// Appends the current state of all entries.
+    #[cfg_attr(feature = "testing", visibility::make(pub))]
+    pub(super) async fn rewrite(self: &Arc<Self>) -> Result<(), S::Error> {
+        let check = |state: &S| if state.is_damaged() { Err(NotLeader) } else { Ok(()) };
+        let keys = self.with(|state, _| Ok(check(state).map(|()| state.keys())?)).await?;
+        let (mut remaining, mut live_bytes) = (keys.as_slice(), 0);
+        while !remaining.is_empty() {
+            let appended = self.change(|state, now| {
+                check(state)?;
+                let (mut events, mut count, mut bytes) = (Vec::new(), 0, 0);
+                while count < remaining.len().min(CHECKPOINT_KEYS_MAX) && bytes < CHECKPOINT_BYTES_MAX {
+                    let of_key = state.events_of(&remaining[count], now);
+                    (count, bytes) = (count + 1, bytes + encoded_bytes::<S>(&of_key));
+                    events.extend(of_key);
+                }
+                Ok((events, (count, bytes)))
+            });
+            let (count, bytes) = appended.await?;
+            (remaining, live_bytes) = (&remaining[count..], live_bytes + bytes);
+        }
+        if let Some(replayed) = self.replayed.lock().as_mut() {
+            replayed.live_bytes = live_bytes;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the approximate size of the records that store `events`.
+pub(super) fn encoded_bytes<S: StateMachine>(events: &[S::Event]) -> u64 {
+    /// The lengths, attributes and deltas of a record.
+    const OVERHEAD_BYTES: usize = 8;
+    let bytes = |entry: Entry| {
+        let headers = entry.headers.iter().flat_map(|(name, value)| [name, value]);
+        OVERHEAD_BYTES + entry.key.iter().chain(&entry.value).chain(headers).map(Vec::len).sum::<usize>()
+    };
+    events.iter().map(S::encode).map(bytes).sum::<usize>() as u64
+}

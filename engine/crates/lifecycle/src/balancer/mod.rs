@@ -1,0 +1,182 @@
+//! Evens out the leaders and followers of open segments, by asking their leaders to roll over early.
+//!
+//! ```text
+//!  Raft leader                                    leader of a partition
+//!   │── Report, to every usable node ────────────▶│ high watermarks of the written partitions
+//!   │   plan, once the nodes have been stable     │
+//!   │── HandOver ────────────────────────────────▶│ an ordinary rollover that names the next leader
+//! ```
+//! The plan comes from [`walrus_metadata::balance`]. No state is persisted, and safety depends on none of it: a late or
+//! repeated request names a segment that is no longer open, and the controller still checks the next leader's lease.
+
+mod load;
+pub(crate) mod pacing;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use walrus_common::collections::{CollectOrdered, SmallMap};
+use walrus_common::types::NodeId;
+use walrus_metadata::balance::{Handover, Leases, plan_handovers};
+use walrus_partitions::rpc::call;
+use walrus_partitions::rpc::messages::{ReplicaReport, ReplicaRequest, ReplicaResponse};
+use walrus_partitions::{Log, in_sync, rollover};
+
+use self::load::Loads;
+use self::pacing::{Backoff, Basis, Stability};
+
+/// Maximum number of handovers per request. Their writers all wait until the last of the new segments is open.
+const HANDOVERS_MAX: usize = 50;
+/// Timeout for the nodes' reports. It is generous, because a missing report restarts the wait for a stable cluster.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The state that the Raft leader keeps between rounds.
+#[derive(Default)]
+struct Balancer {
+    loads: Loads,
+    stability: Stability,
+    backoff: Backoff,
+    /// A whole plan has been carried out since the nodes last changed.
+    has_caught_up: bool,
+    /// What the last plan was based on and when it was made, if it had nothing to do.
+    balanced: Option<(Basis, Instant)>,
+}
+
+/// Plans whenever this node is the Raft leader, and carries out requests, until the broker stops.
+pub async fn run(log: Arc<Log>) {
+    let rounds = async {
+        let (mut balancer, mut critical_rack) = (Balancer::default(), None);
+        loop {
+            tokio::time::sleep(pacing::interval(&log.context().config)).await;
+            warn_of_critical_rack(&log, &mut critical_rack);
+            match log.context().metadata.leases().filter(|_| log.context().metadata.view(|state| state.nodes.len() > 1))
+            {
+                Some(leases) => balancer.round(&log, &leases).await,
+                None => balancer = Balancer::default(),
+            }
+        }
+    };
+    tokio::select! {
+        () = rounds => {}
+        () = serve(&log) => {}
+        () = log.context().shutdown.stopping() => {}
+    }
+}
+
+fn warn_of_critical_rack(log: &Log, known: &mut Option<String>) {
+    let critical = log.context().metadata.critical_rack();
+    if let Some(rack) = critical.as_ref().filter(|_| critical != *known) {
+        tracing::warn!(
+            rack,
+            "the cluster cannot survive the loss of this rack, because the other voters are no majority; \
+             spread the nodes evenly over at least three racks"
+        );
+    }
+    *known = critical;
+}
+
+/// Sends a [`ReplicaRequest::BriefReport`] to the nodes.
+pub(crate) async fn brief_reports(
+    log: &Arc<Log>,
+    nodes: BTreeSet<NodeId>,
+    load: bool,
+) -> SmallMap<NodeId, ReplicaReport> {
+    in_sync::reports(log, nodes, &ReplicaRequest::BriefReport { load }, REPORT_TIMEOUT).await
+}
+
+/// Returns `nodes` if the same processes have reported and none of them is stopping.
+pub(crate) fn all_running(
+    nodes: BTreeMap<NodeId, u64>,
+    reports: &SmallMap<NodeId, ReplicaReport>,
+) -> Option<BTreeMap<NodeId, u64>> {
+    let is_running = |(node_id, incarnation_id): (&NodeId, &u64)| {
+        reports.get(node_id).is_some_and(|report| report.incarnation_id == *incarnation_id && !report.is_stopping)
+    };
+    nodes.iter().all(is_running).then_some(nodes)
+}
+
+impl Balancer {
+    async fn round(&mut self, log: &Arc<Log>, leases: &Leases) {
+        let nodes = log.context().metadata.view(|state| leases.usable(state));
+        let reports = brief_reports(log, nodes.keys().copied().collect_ordered(), true).await;
+        let (now, interval) = (Instant::now(), pacing::interval(&log.context().config));
+        log.context()
+            .metadata
+            .view(|state| self.loads.observe(state, reports.values().flat_map(|report| &report.led), now));
+        if self.stability.observe(all_running(nodes.clone(), &reports), now)
+            < Duration::from_millis(log.context().config.balance_delay_ms)
+        {
+            (self.backoff, self.has_caught_up) = (Backoff::default(), false);
+            self.balanced = None;
+            return;
+        }
+        if !self.backoff.is_over(interval, now) {
+            return;
+        }
+        let basis = log.context().metadata.view(|state| Basis::new(state, nodes, self.loads.busy()));
+        // Count this round as a balanced check only if it considers every node. `cluster rebalance` waits for that
+        // count. If a node that has just joined were left out, the command would report success although that node
+        // leads nothing.
+        let checks = u64::from(log.context().metadata.view(|state| leases.covers_all_nodes(state)));
+        let count_check = || log.balance().update(|progress| progress.balanced_checks += checks);
+        match &self.balanced {
+            Some((known, _)) if *known == basis => return count_check(),
+            Some((_, at)) if now - *at < basis.pause(interval) => return,
+            _ => {}
+        }
+        let plan = log
+            .context()
+            .metadata
+            .view(|state| plan_handovers(state, leases, |id| self.loads.of(id), !self.has_caught_up));
+        let partitions: usize = plan.handovers.values().map(Vec::len).sum();
+        self.balanced = (partitions == 0).then_some((basis, now));
+        if partitions > 0 {
+            tracing::info!(partitions, "rolling over segments to balance the cluster");
+        } else {
+            count_check();
+        }
+        if request(log, plan.handovers).await && !plan.is_partial {
+            self.has_caught_up = true;
+            if partitions > 0 {
+                self.backoff.start(interval, now);
+            }
+        }
+    }
+}
+
+/// Sends the handovers to their leaders, one request at a time. Returns true if all have been carried out.
+pub async fn request(log: &Arc<Log>, by_leader: SmallMap<NodeId, Vec<Handover>>) -> bool {
+    let mut is_done = true;
+    for (node_id, handovers) in by_leader {
+        for some in handovers.chunks(HANDOVERS_MAX) {
+            let request = ReplicaRequest::HandOver { handovers: some.to_vec() };
+            if !matches!(call(log, node_id, request, &Bytes::new()).await, Ok((ReplicaResponse::Pong, _))) {
+                tracing::info!(node = %node_id, "failed to hand over partitions for balancing; will plan again");
+                is_done = false;
+                break;
+            }
+        }
+    }
+    is_done
+}
+
+/// Carries out the requests for the partitions that this node leads.
+async fn serve(log: &Arc<Log>) {
+    while let Some((handovers, confirm)) = log.balance().next_request().await {
+        if log.context().shutdown.is_leaving() || !log.context().lease.is_valid() {
+            continue;
+        }
+        let still_open = |Handover { segment, to }| {
+            let partition = log.partitions().by_id(segment.uid.partition_id)?;
+            (partition.is_led_here() && partition.last_at() == segment).then_some((partition, to))
+        };
+        let partitions: Vec<_> = handovers.into_iter().filter_map(still_open).collect();
+        log.balance().update(|progress| progress.handovers += partitions.len() as u64);
+        rollover::hand_over_to(log, partitions).await;
+        // The caller may have timed out.
+        let _ = confirm.send(());
+    }
+}

@@ -1,0 +1,120 @@
+//! Removes a departing node from the replica sets of sealed segments once enough complete replicas remain.
+//!
+//! The metadata does not prove that a replica is complete, so the remaining replica with the lowest node id first reads
+//! the segment's last record from each of the others.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use walrus_common::injected_bugs;
+use walrus_common::injected_bugs::Bug;
+use walrus_common::types::{NodeId, SegmentUid};
+use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_metadata::state::{Command, PartitionIndex, PartitionInfo, Phase, Replica, SegmentInfo, State};
+use walrus_partitions::Log;
+use walrus_partitions::rpc::call;
+use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use walrus_peer::service::Purpose;
+use walrus_store::SegmentSpec;
+
+/// Maximum number of segments per round.
+const SEGMENTS_MAX: usize = 256;
+/// Maximum number of segments that are checked at a time: one for each connection that is kept open.
+const CHECKS_MAX: usize = Purpose::Call.idle_max();
+
+/// A planned change that removes departing nodes from a sealed segment's replica set.
+struct Departure {
+    spec: SegmentSpec,
+    count: u64,
+    from: Vec<Replica>,
+    to: Vec<Replica>,
+}
+
+/// Runs one pass. `complete` holds the segments whose local replica is verified as complete, and `affected` keeps the
+/// partitions with a departing replica between the passes.
+pub(crate) async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>, affected: &mut PartitionIndex) {
+    let departures = log.context().metadata.view(|state| plan(log, state, complete, affected));
+    let (slots, short) = (Semaphore::new(CHECKS_MAX), Mutex::default());
+    let checked = join_all(departures.into_iter().map(|departure| check(log, departure, &slots, &short))).await;
+    // Propose all changes concurrently, so that they share Raft entries. This runs within a round of repair, which
+    // would be held up for as long as a minute if each proposal waited for the previous commit.
+    join_all(checked.into_iter().flatten().map(|departure| propose(log, departure))).await;
+}
+
+/// Returns the departure if the remaining replicas are complete. `short` holds the nodes that have failed a check in
+/// this round. They are not asked again, or their timeouts would delay all other segments.
+async fn check(
+    log: &Arc<Log>,
+    departure: Departure,
+    slots: &Semaphore,
+    short: &Mutex<HashSet<NodeId>>,
+) -> Option<Departure> {
+    let Departure { spec, count, ref to, .. } = departure;
+    let _slot = slots.acquire().await;
+    if to.iter().any(|replica| short.lock().contains(&replica.node_id)) {
+        return None;
+    }
+    let Some(node_id) = first_that_lacks(log, spec, count, to).await else { return Some(departure) };
+    tracing::debug!(node = %node_id, segment = %spec.uid, "decommission is waiting for an incomplete replica");
+    short.lock().insert(node_id);
+    None
+}
+
+async fn propose(log: &Log, Departure { spec, from, to, .. }: Departure) {
+    let command =
+        Command::SetReplicas { incarnation_id: log.context().metadata.incarnation_id(), uid: spec.uid, from, to };
+    if let Err(error) = log.context().metadata.propose(command).await {
+        tracing::debug!(segment = %spec.uid, %error, "failed to remove a departing node from the replica set");
+    }
+}
+
+fn plan(log: &Log, state: &State, complete: &HashSet<SegmentUid>, affected: &mut PartitionIndex) -> Vec<Departure> {
+    if state.leaving.is_empty() {
+        return Vec::new();
+    }
+    let is_left = |info: &SegmentInfo| info.replicas.iter().any(|replica| state.leaving.contains(&replica.node_id));
+    let partitions = affected.filter(state, |partition| partition.segments.count_by_replicas(is_left) > 0);
+    partitions
+        .flat_map(|partition| partition.segments.iter().map(move |info| (partition, info)))
+        .filter(|(_, info)| is_left(info))
+        .filter_map(|(partition, info)| departure(log, state, partition, info, complete))
+        .take(SEGMENTS_MAX)
+        .collect()
+}
+
+fn departure(
+    log: &Log,
+    state: &State,
+    partition: &PartitionInfo,
+    info: &SegmentInfo,
+    complete: &HashSet<SegmentUid>,
+) -> Option<Departure> {
+    let Phase::Sealed { count, .. } = info.phase else { return None };
+    let leaves = |replica: &Replica| state.leaving.contains(&replica.node_id);
+    let to: Vec<Replica> = info.replicas.iter().filter(|one| state.exists(one) && !leaves(one)).cloned().collect();
+    let me = log.context().config.node_id;
+    let asks = to.iter().map(|replica| replica.node_id).min() == Some(me);
+    let config = &state.topic_of(partition).config;
+    let spec = segment_spec(partition.id, config, info);
+    let due = to.len() >= state.target_replicas(config) && asks && complete.contains(&spec.uid);
+    due.then(|| Departure { spec, count, from: info.replicas.clone(), to })
+}
+
+/// Returns the first of `nodes` that fails to confirm that it holds the segment's last record.
+async fn first_that_lacks(log: &Arc<Log>, spec: SegmentSpec, count: u64, nodes: &[Replica]) -> Option<NodeId> {
+    if injected_bugs::is_on(Bug::DecommissionUnchecked) {
+        return None;
+    }
+    for replica in nodes.iter().filter(|replica| replica.node_id != log.context().config.node_id) {
+        let last = ReplicaRequest::Read { spec: spec.into(), from: count.saturating_sub(1), max_bytes: 1 };
+        match call(log, replica.node_id, last, &Bytes::new()).await {
+            Ok((ReplicaResponse::Batches { end_index, .. }, _)) if end_index >= count => {}
+            _ => return Some(replica.node_id),
+        }
+    }
+    None
+}

@@ -1,0 +1,251 @@
+//! Fetches the batches of a sealed segment from other nodes or the bucket, and writes them to the local replica.
+//! Records that no copy has become a gap.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use walrus_common::collections::SortCold;
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::platform::exec;
+use walrus_common::types::{Epoch, SegmentUid};
+use walrus_metadata::state::segment_spec::segment_spec;
+use walrus_metadata::state::{Phase, SegmentInfo};
+use walrus_partitions::claim::Pin;
+use walrus_partitions::partition::Partition;
+use walrus_partitions::replication::local_replicas::LOST_AFTER;
+use walrus_partitions::rpc::call;
+use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
+use walrus_partitions::{Log, rollover};
+use walrus_store::{BatchError, Segment, StoreError};
+
+use super::limits::{FETCH_BYTES, Limits};
+use super::{Job, Kind};
+use crate::data_loss;
+use crate::tiering::copies;
+
+/// Pause before an append is retried while the write buffers are full.
+const POOL_RETRY: Duration = Duration::from_millis(20);
+
+/// Opens the local replica, which may be partial or missing, so that the remaining batches can be appended.
+pub(super) async fn open(log: &Arc<Log>, partition: &Arc<Partition>, info: &SegmentInfo) -> io::Result<Segment> {
+    let mut spec = segment_spec(partition.id, &partition.config(), info);
+    if let Phase::Sealed { bytes, .. } = info.phase {
+        // Preallocate only the final size: many small segments may wait for their fsync at the same time.
+        spec.segment_bytes = spec.segment_bytes.min(bytes);
+    }
+    let opener = Arc::clone(log);
+    let replica = blocking(move || opener.replicas().open(spec)).await?;
+    if let Some(failure) = replica.segment.failure() {
+        // This handle accepts no more writes; the next round reopens the file.
+        log.replicas().remove(spec.uid);
+        return Err(io::Error::other(failure));
+    }
+    if let Phase::Sealed { count, .. } = info.phase {
+        replica.segment.end_at(count);
+    }
+    Ok(replica.segment)
+}
+
+/// Whether a segment is still the one whose repair was planned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub(super) enum Repaired {
+    Done,
+    /// Its last records are lost. It has a new count and a new handle.
+    Shortened,
+}
+
+/// Fetches and stores all batches that the local replica lacks.
+pub(super) async fn pull(
+    log: &Arc<Log>,
+    limits: &Limits,
+    partition: &Arc<Partition>,
+    segment: &Segment,
+    job: &Job,
+) -> io::Result<Repaired> {
+    let count = segment.sealed_count().unwrap_or(0);
+    while segment.local_end() < count {
+        match pull_next(log, limits, partition, segment, job).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                if give_up(log, partition, segment, &job.info, segment.local_end()).await?.is_none() {
+                    return Ok(Repaired::Shortened);
+                }
+            }
+            pulled => pulled?,
+        }
+    }
+    Ok(Repaired::Done)
+}
+
+/// Records the loss of the records that no copy has from the index `from` on, and writes placeholders for them. Returns
+/// the index after them, or `None` if the segment now ends before them.
+async fn give_up(
+    log: &Arc<Log>,
+    partition: &Partition,
+    segment: &Segment,
+    info: &SegmentInfo,
+    from: u64,
+) -> io::Result<Option<u64>> {
+    let handle = segment.clone();
+    let own = blocking(move || handle.examine(from)).await?.next;
+    let Some(next) = data_loss::record(log, partition, info, from, own).await? else { return Ok(None) };
+    let (segment, epoch) = (segment.clone(), info.epoch.max(segment.fence_epoch()));
+    let write = move || {
+        let appends = segment.local_end() == from;
+        segment.placeholders(from, next)?.try_for_each(|placeholder| {
+            if appends { store(&segment, epoch, &placeholder?) } else { segment.repair(&placeholder?) }
+        })
+    };
+    blocking(write).await.map(|()| Some(next.index))
+}
+
+/// Fetches and stores the batches that follow the end of the local replica, up to [`FETCH_BYTES`].
+pub(super) async fn pull_next(
+    log: &Arc<Log>,
+    limits: &Limits,
+    partition: &Arc<Partition>,
+    segment: &Segment,
+    job: &Job,
+) -> io::Result<()> {
+    let (bytes, _) = fetch(log, partition, &job.info, segment.local_end()).await?;
+    let length = bytes.len();
+    let epoch = job.info.epoch.max(segment.fence_epoch());
+    let segment = segment.clone();
+    blocking(move || store(&segment, epoch, &bytes)).await?;
+    // Pin the segment only after some bytes have been stored. A copy that fails every time, as on a full disk, would
+    // otherwise stop every compaction pass without ever finishing.
+    if needs_pin(job) {
+        job.pin.get_or_init(|| Pin::new(log, partition, job.info.number));
+    }
+    limits.throttle(length).await;
+    Ok(())
+}
+
+/// Returns true if compaction could keep the job from ever finishing.
+///
+/// That applies only to the adoption of a file that compaction has written, because every pass replaces such a file
+/// again. A node that is already in the replica set needs no pin, since it receives the next output. An original file
+/// is replaced only once, so at most one copy of it is wasted. Rollovers also keep creating original files, so pinning
+/// those could block compaction indefinitely.
+fn needs_pin(job: &Job) -> bool {
+    job.kind == Kind::Adopt && job.info.rewrite != 0 && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
+}
+
+fn store(segment: &Segment, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError> {
+    while let Err(error) = segment.append_batches(epoch, bytes) {
+        match error {
+            BatchError::Store(StoreError::PoolEmpty) => std::thread::sleep(POOL_RETRY),
+            error => return Err(error),
+        }
+    }
+    segment.start_writing();
+    Ok(segment.wait_local_end_blocking(segment.next_index())?)
+}
+
+/// Fetches whole batches from index `from` on, from any other replica or else from the bucket. Returns them with the
+/// index after their last record. Fails with [`io::ErrorKind::NotFound`] if no copy has returned them.
+async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: u64) -> io::Result<(Bytes, u64)> {
+    let spec = segment_spec(partition.id, &partition.config(), info).into();
+    let mut sources: Vec<_> =
+        info.replicas.iter().filter(|replica| replica.node_id != log.context().config.node_id).collect();
+    // Try unresponsive nodes last. Otherwise every fetch could first wait for the timeout of an unreachable node.
+    sources.sort_cold_by_key(|replica| log.is_unresponsive(replica.node_id));
+    for replica in sources {
+        let read = ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES };
+        if let Ok((ReplicaResponse::Batches { end_index, .. }, bytes)) =
+            call(log, replica.node_id, read, &Bytes::new()).await
+            && end_index > from
+        {
+            return Ok((bytes, end_index));
+        }
+    }
+    if let Phase::Sealed { count, .. } = info.phase
+        && let Some(copied) = copies::read(log, info.uid(partition.id), from..count, FETCH_BYTES).await
+    {
+        return Ok((copied.bytes, copied.end_index));
+    }
+    Err(io::Error::new(io::ErrorKind::NotFound, "failed to read from any other copy"))
+}
+
+/// Repairs the damage that reads have met. `unreadable` has the time of the first device error of each replica.
+pub(super) async fn repair_reported_corruption(
+    log: &Arc<Log>,
+    limits: &Limits,
+    unreadable: &mut HashMap<SegmentUid, Instant>,
+) {
+    log.context().metadata.view(|state| unreadable.retain(|uid, _| state.segment(*uid).is_some()));
+    for (uid, index) in log.replicas().take_corruption() {
+        let Some(partition) = log.partitions().by_id(uid.partition_id) else { continue };
+        let info = log.context().metadata.view(|state| state.segment(uid).cloned());
+        let (Some(segment), Some(info)) = (partition.segment(uid), info) else { continue };
+        let handle = segment.clone();
+        let Ok(examined) = exec::spawn_blocking(move || handle.examine(index)).await else { continue };
+        let has_bad_sector = examined.as_ref().is_err_and(StoreError::is_device_error);
+        // If the damage extends further, later reads will report it.
+        let damaged = examined.map_or_else(|_| std::iter::once(index..index + 1).collect(), |found| found.damaged);
+        let Err(error) = repair_ranges(log, limits, &partition, &segment, &info, damaged).await else {
+            unreadable.remove(&uid);
+            continue;
+        };
+        tracing::info!(partition = %partition.name, segment = %uid, index, %error, "failed to repair corrupt records");
+        if !info.is_sealed() && partition.led_segment().is_some_and(|led| led.spec().uid == uid) {
+            // The repair failed in the open segment. If no replica has the records, they must be recorded as a gap,
+            // which is possible only in a sealed segment. So seal it.
+            rollover::start(log, &partition, &segment, None);
+        } else if has_bad_sector && unreadable.entry(uid).or_insert_with(Instant::now).elapsed() >= LOST_AFTER {
+            tracing::error!(partition = %partition.name, segment = %uid, "discarding the unreadable part of a replica");
+            unreadable.remove(&uid);
+            let store = log.store().clone();
+            // If this fails, the next read reports the replica again.
+            if let Err(error) = blocking(move || store.salvage(uid)).await {
+                tracing::warn!(partition = %partition.name, segment = %uid, %error, "failed to salvage a replica; will retry");
+            }
+        }
+    }
+}
+
+/// Overwrites the corrupt ranges with batches from another copy, or with placeholders if there is none.
+pub(super) async fn repair_ranges(
+    log: &Arc<Log>,
+    limits: &Limits,
+    partition: &Partition,
+    segment: &Segment,
+    info: &SegmentInfo,
+    corrupt: Vec<std::ops::Range<u64>>,
+) -> io::Result<Repaired> {
+    for range in corrupt {
+        // The records past the sealed count are no part of the segment.
+        let (mut next, end) = (range.start, range.end.min(segment.sealed_count().unwrap_or(u64::MAX)));
+        while next < end {
+            let Ok((bytes, end_index)) = fetch(log, partition, info, next).await else {
+                match give_up(log, partition, segment, info, next).await? {
+                    Some(resumed) => next = resumed,
+                    None => return Ok(Repaired::Shortened),
+                }
+                continue;
+            };
+            limits.throttle(bytes.len()).await;
+            let handle = segment.clone();
+            blocking(move || handle.repair(&bytes)).await?;
+            next = end_index;
+            if next >= end {
+                tracing::warn!(
+                    partition = %partition.name, segment = %segment.spec().uid, ?range,
+                    "repaired corrupt records from another copy"
+                );
+            }
+        }
+    }
+    Ok(Repaired::Done)
+}
+
+/// Runs `work` on the blocking thread pool.
+pub(super) async fn blocking<T: Send + 'static, E: std::error::Error + Send + Sync + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> io::Result<T> {
+    exec::spawn_blocking(work).await.map_err(io::Error::other)?.map_err(io::Error::other)
+}

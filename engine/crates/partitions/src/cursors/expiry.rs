@@ -1,0 +1,168 @@
+//! Deletes cursors that have been unused for longer than `--group-retention-ms`.
+//!
+//! The time of last use is stored in the metadata, because the leader can change with every segment. Each commit
+//! updates it. A group that polls without finding records commits nothing, so this task records its use a few times per
+//! retention period.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::types::PartitionId;
+use walrus_common::wall_clock::WallClock;
+use walrus_metadata::state::{Command, CursorCommit, CursorInfo, CursorMove};
+
+use super::get::MOVES_MAX;
+use crate::Log;
+use crate::partition::Partition;
+use crate::partition::activity::Watcher;
+use crate::schedule::Schedule;
+
+/// Number of times per retention period that the last use of a polling group is recorded.
+const USAGE_UPDATES: u64 = 4;
+
+/// Checks the cursors periodically until the broker stops. Shutdown also interrupts a check, which can block for a long
+/// time while Raft has no leader.
+pub async fn run(log: Arc<Log>) {
+    tokio::select! {
+        () = check_periodically(&log) => {}
+        () = log.context().shutdown.stopping() => {}
+    }
+}
+
+async fn check_periodically(log: &Arc<Log>) {
+    let retention_ms = log.context().config.group_retention_ms;
+    let (mut unused, mut clock) = (HashSet::new(), WallClock::default());
+    let mut schedule = Schedule::new(Watcher::CursorExpiry);
+    loop {
+        tokio::time::sleep(Duration::from_millis(log.context().config.monitor_check_ms)).await;
+        clock.observe(now_ms(), Instant::now());
+        let due = schedule.due(log, now_ms(), |partition, at_ms| has_work(log, partition, at_ms));
+        // Expire nothing while the clock has recently jumped. Requiring two consecutive checks is not enough by itself,
+        // because a wrong clock could last for both.
+        let now_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
+        let mut still_unused = HashSet::new();
+        for partition in due {
+            // Only the leader of the open segment moves cursors.
+            if !partition.owns_cursors() {
+                continue;
+            }
+            partition.cursors().forget_unused(&log.context().metadata, partition.id);
+            if let Some(now_ms) = now_ms {
+                expire(log, &partition, now_ms, &unused, &mut still_unused).await;
+            }
+        }
+        unused = still_unused;
+    }
+}
+
+/// Returns true if a check at that time may forget, refresh or delete a cursor.
+fn has_work(log: &Log, partition: &Partition, at_ms: u64) -> bool {
+    let cursors = partition.cursors();
+    let retention_ms = log.context().config.group_retention_ms;
+    log.context().metadata.view(|state| {
+        state.partition_by_id(partition.id).is_some_and(|info| {
+            let plan = || plan(&info.cursors, |group| cursors.used_ms(group), at_ms, retention_ms);
+            cursors.has_new(&info.cursors) || retention_ms > 0 && plan() != Plan::default()
+        })
+    })
+}
+
+/// The result of checking one partition's cursors.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Plan {
+    /// Cursors whose time of last use must be updated.
+    used: Vec<CursorMove>,
+    /// Cursors that have certainly been unused for longer than the retention.
+    unused: Vec<CursorMove>,
+}
+
+/// Decides which cursors to refresh and which have expired. `used_ms` returns a group's last use as seen by this node,
+/// or 0 if there was none.
+fn plan(cursors: &BTreeMap<String, CursorInfo>, used_ms: impl Fn(&str) -> u64, now_ms: u64, retention_ms: u64) -> Plan {
+    let mut plan = Plan::default();
+    let step_ms = retention_ms / USAGE_UPDATES;
+    for (group, stored) in cursors {
+        // The stored time may be missing, or come from a clock that was ahead.
+        let is_known = stored.used_ms > 0 && stored.used_ms <= now_ms + step_ms;
+        let used_ms = if is_known { used_ms(group).min(now_ms).max(stored.used_ms) } else { now_ms };
+        let moved = |used_ms| CursorMove { group: group.clone(), cursor: CursorInfo { used_ms, ..*stored } };
+        if !is_known || used_ms - stored.used_ms > step_ms {
+            plan.used.push(moved(used_ms));
+        } else if now_ms.saturating_sub(used_ms) > retention_ms + step_ms {
+            // The margin of `step_ms` covers a later use that a previous leader saw but did not record.
+            plan.unused.push(moved(stored.used_ms));
+        }
+    }
+    plan
+}
+
+/// Records recent uses, and deletes the groups that were found expired in two consecutive checks. Requiring two checks
+/// keeps a brief clock error from deleting a cursor.
+async fn expire(
+    log: &Log,
+    partition: &Partition,
+    now_ms: u64,
+    before: &HashSet<(PartitionId, String)>,
+    still_unused: &mut HashSet<(PartitionId, String)>,
+) {
+    let (cursors, segment) = (partition.cursors(), partition.last_at());
+    let plan = log.context().metadata.view(|state| {
+        let info = state.partition_by_id(partition.id)?;
+        Some(plan(&info.cursors, |group| cursors.used_ms(group), now_ms, log.context().config.group_retention_ms))
+    });
+    let Some(Plan { used, unused }) = plan else { return };
+    let (expired, fresh): (Vec<CursorMove>, Vec<CursorMove>) =
+        unused.into_iter().partition(|unused| before.contains(&(partition.id, unused.group.clone())));
+    still_unused.extend(fresh.into_iter().map(|fresh| (partition.id, fresh.group)));
+    let updates = used.chunks(MOVES_MAX).map(|used| {
+        let commits = vec![CursorCommit { segment, moves: used.to_vec() }];
+        Command::CommitCursors { commits }
+    });
+    let deletions = expired.chunks(MOVES_MAX).map(|groups| Command::DeleteGroups { segment, groups: groups.to_vec() });
+    for command in updates.chain(deletions) {
+        if let Err(error) = log.context().metadata.propose(command).await {
+            // The next check retries.
+            return tracing::info!(partition = %partition.name, %error, "failed to record cursor usage; will retry");
+        }
+    }
+    if !expired.is_empty() {
+        tracing::info!(partition = %partition.name, groups = expired.len(), "deleted expired cursors");
+        cursors.forget_unused(&log.context().metadata, partition.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use walrus_common::types::Offset;
+
+    use super::*;
+
+    const NOW: u64 = 1_000_000;
+
+    fn plan_for(stored_ms: u64, known_here_ms: u64) -> (usize, usize) {
+        let cursor = CursorInfo { offset: Offset(5), generation: 1, used_ms: stored_ms };
+        let Plan { used, unused } = plan(&[("g".to_owned(), cursor)].into(), |_| known_here_ms, NOW, 1000);
+        assert!(used.iter().all(|used| used.cursor.used_ms <= NOW && used.cursor.offset == Offset(5)));
+        assert!(unused.iter().all(|unused| unused.cursor == cursor), "a deletion must name the stored cursor");
+        (used.len(), unused.len())
+    }
+
+    #[test]
+    fn a_group_expires_once_its_last_use_is_older_than_the_retention() {
+        assert_eq!(plan_for(NOW - 1250, 0), (0, 0), "a later use may not have been recorded");
+        assert_eq!(plan_for(NOW - 1251, 0), (0, 1));
+        assert_eq!(plan_for(NOW - 1251, NOW - 1250), (0, 0), "used a moment later");
+    }
+
+    #[test]
+    fn usage_is_recorded_a_few_times_per_retention_period() {
+        assert_eq!(plan_for(NOW - 250, NOW), (0, 0));
+        assert_eq!(plan_for(NOW - 251, NOW), (1, 0));
+        assert_eq!(plan_for(0, 0), (1, 0), "an older version stored no time");
+        assert_eq!(plan_for(NOW + 300, 0), (1, 0), "the stored time is in the future");
+        assert_eq!(plan_for(NOW + 200, 0), (0, 0), "small clock skew is tolerated");
+    }
+}

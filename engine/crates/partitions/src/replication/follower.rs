@@ -1,0 +1,365 @@
+//! The follower's side of a replication stream. It verifies incoming batches, stores them verbatim, and sends one
+//! acknowledgement per segment after each socket read.
+//!
+//! A batch is acknowledged only once it is stored with the segment's durability and the existence of the replica is
+//! persisted. The follower rejects a leader whose epoch is fenced, and segments that the metadata shows as sealed or
+//! deleted.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use tokio::time::Instant;
+use walrus_common::platform::exec;
+use walrus_common::types::{Epoch, SegmentUid};
+use walrus_metadata::state::{SegmentAt, SegmentInfo, State};
+use walrus_peer::frame::FRAME_TIMEOUT;
+use walrus_raft::Metadata;
+use walrus_security::Stream;
+use walrus_store::{BatchError, Role, Segment, SegmentSpec, StoreError};
+
+use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
+use super::messages::{Message, Open, next_message};
+use super::receive_buffer::{READ_BYTES, ReceiveBuffer};
+use super::sender::PING_AFTER;
+
+/// Idle timeout of a stream. A live leader sends pings while it has no batches.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const _: () = assert!(PING_AFTER.as_millis() < IDLE_TIMEOUT.as_millis());
+
+/// The state of one incoming replication stream.
+struct ReplicaSession<'a> {
+    replicas: &'a Arc<LocalReplicas>,
+    metadata: &'a Metadata,
+    following: HashMap<SegmentUid, Following>,
+    outbox: Arc<Outbox>,
+    /// The stream's sequence number. See [`serve`].
+    stream: u64,
+    /// Segments that received batches in the current socket read.
+    touched: Vec<SegmentUid>,
+    /// A segment that has used up its share of the writeback backlog. While this is set, the follower does not read
+    /// from the stream, so that the disk can catch up.
+    throttled: Option<Segment>,
+    /// Replicas whose suspect flag can be cleared, each with its leader's epoch.
+    complete: Vec<(Segment, Epoch)>,
+    /// Encoded responses that have not been sent yet.
+    out: Vec<u8>,
+    /// Size of `following` at which sealed segments are pruned from it.
+    forget_at: usize,
+}
+
+/// Lower bound for `forget_at`.
+const FORGET_AT_MIN: usize = 256;
+
+/// A segment that is replicated over this stream.
+struct Following {
+    replica: LocalReplica,
+    at: SegmentAt,
+    /// The follower has received a batch that starts past its local end, and has answered with a `Position`. Until the
+    /// leader resumes from there, further such batches are dropped without another `Position`.
+    position_sent: bool,
+    /// The segment is already listed in `ReplicaSession::touched`.
+    touched: bool,
+    registration: Registration,
+}
+
+/// Whether the store has persisted that this node holds the replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Registration {
+    Done,
+    /// Not persisted yet. `fresh` means that the leader has just opened the segment, so the empty replica is complete.
+    Missing {
+        fresh: bool,
+    },
+}
+
+/// Serves a replication stream until the leader disconnects. `number` must increase with each accepted stream. It lets
+/// a replica report to the leader's newest stream, even if an abandoned one opens the replica later.
+pub(crate) async fn serve(
+    replicas: &Arc<LocalReplicas>,
+    metadata: &Metadata,
+    mut stream: Stream,
+    number: u64,
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let mut incoming = ReplicaSession {
+        replicas,
+        metadata,
+        following: HashMap::new(),
+        outbox: Arc::default(),
+        stream: number,
+        touched: Vec::new(),
+        throttled: None,
+        complete: Vec::new(),
+        out: Vec::new(),
+        forget_at: FORGET_AT_MIN,
+    };
+    let outbox = Arc::clone(&incoming.outbox);
+    let mut input = ReceiveBuffer::new();
+    let mut bytes_since_yield = 0;
+    // The time of the first read that ended within the current frame. A frame that is still incomplete after
+    // `FRAME_TIMEOUT` ends the stream.
+    let mut unfinished_since = None;
+    loop {
+        if bytes_since_yield >= READ_BYTES {
+            // A busy stream's socket is never empty, so the task would not yield by itself.
+            bytes_since_yield = 0;
+            tokio::task::yield_now().await;
+        }
+        incoming.throttled.take_if(|segment| !segment.is_throttled(Role::Follower));
+        tokio::select! {
+            ready = stream.readable(), if incoming.throttled.is_none() => {
+                ready?;
+                match input.read(&stream) {
+                    Ok(0) => return Ok(()),
+                    Ok(bytes) => {
+                        bytes_since_yield += bytes;
+                        let buffered = input.bytes().len();
+                        incoming.handle_all(input.bytes()).await?;
+                        if input.bytes().len() < buffered {
+                            unfinished_since = None;
+                        } else if unfinished_since.get_or_insert_with(Instant::now).elapsed() > FRAME_TIMEOUT {
+                            return Err(io::ErrorKind::TimedOut.into());
+                        }
+                    }
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            () = replicas.store.wait_for_writeback(), if incoming.throttled.is_some() => {}
+            () = outbox.wake.notified() => {}
+            () = tokio::time::sleep(IDLE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
+        }
+        incoming.acknowledge();
+        if !incoming.out.is_empty() {
+            stream.send(&incoming.out).await?;
+            incoming.out.clear();
+        }
+    }
+}
+
+impl ReplicaSession<'_> {
+    async fn handle_all(&mut self, input: &mut BytesMut) -> io::Result<()> {
+        while let Some(message) = next_message(input).map_err(io::Error::other)? {
+            match message {
+                Message::Open(open) => self.open(open).await,
+                Message::Append { at, committed, batches } => self.append(at, committed, &batches).await?,
+                Message::Commit { at, committed } => self.commit(at, committed),
+                Message::ClearSuspect { at, length, token } => self.handle_clear_suspect(at, length, token),
+                Message::Ping => Message::Ping.encode(&mut self.out),
+                Message::Stored { .. }
+                | Message::Position { .. }
+                | Message::Rejected { .. }
+                | Message::Later { .. }
+                | Message::HasConsumers { .. } => {}
+            }
+        }
+        self.write_touched();
+        self.clear_suspect_flags().await;
+        Ok(())
+    }
+
+    /// Starts the disk writes. Doing so once per socket read combines many small batches into one write.
+    fn write_touched(&mut self) {
+        for uid in self.touched.drain(..) {
+            if let Some(following) = self.following.get_mut(&uid) {
+                following.touched = false;
+                let segment = &following.replica.segment;
+                segment.start_writing();
+                if segment.is_throttled(Role::Follower) {
+                    self.throttled = Some(segment.clone());
+                }
+            }
+        }
+    }
+
+    async fn open(&mut self, open: Open) {
+        let spec = SegmentSpec::from(open.spec);
+        let at = SegmentAt { uid: spec.uid, epoch: spec.epoch };
+        if !self.replicas.is_named(&open.replicas) || self.metadata.view(|state| is_over(state, at.uid)) {
+            self.reject(at, Epoch::NONE);
+            return;
+        }
+        let replicas = Arc::clone(self.replicas);
+        let opened = exec::spawn_blocking(move || {
+            let replica = replicas.open_in_chain(spec)?;
+            let fresh = open.from == Some(0) && replica.segment.next_index() == 0;
+            replicas.store.follow(&replica.segment, fresh);
+            Ok::<_, StoreError>((replica, fresh))
+        });
+        let Ok(Ok((replica, fresh))) = opened.await else {
+            // The replica failed to open, which has been logged. The cause may be transient, so ask the leader to
+            // retry.
+            return Message::Later { at }.encode(&mut self.out);
+        };
+        let fence_epoch = replica.segment.fence_epoch();
+        if fence_epoch > at.epoch {
+            return self.reject(at, fence_epoch);
+        }
+        replica.reports.connect(at, &self.outbox, self.stream);
+        let next = replica.segment.next_index();
+        if open.from != Some(next) {
+            self.send_position(at, &replica.segment);
+        }
+        if self.replicas.store.health().write_error().is_some() {
+            // This disk cannot accept more batches, so ask the leader to retry later. The position was reported first,
+            // so that the records that this replica already holds still count towards the quorum.
+            return Message::Later { at }.encode(&mut self.out);
+        }
+        if self.following.len() >= self.forget_at {
+            self.following.retain(|_, following| following.replica.segment.sealed_count().is_none());
+            self.forget_at = (2 * self.following.len()).max(FORGET_AT_MIN);
+        }
+        let registration = Registration::Missing { fresh };
+        self.following.insert(at.uid, Following { replica, at, position_sent: false, touched: false, registration });
+    }
+
+    async fn append(&mut self, at: SegmentAt, committed: u64, batches: &Bytes) -> io::Result<()> {
+        if !self.following.get(&at.uid).is_some_and(|following| following.at == at) {
+            return Ok(());
+        }
+        self.register_replicas(at.uid).await?;
+        loop {
+            let Some(following) = self.following.get_mut(&at.uid) else { return Ok(()) };
+            assert!(following.registration == Registration::Done, "invariant 3: replica {} is unregistered", at.uid);
+            let segment = &following.replica.segment;
+            match segment.append_batches(at.epoch, batches) {
+                Ok(()) => {
+                    segment.commit(committed);
+                    following.position_sent = false;
+                    if !std::mem::replace(&mut following.touched, true) {
+                        self.touched.push(at.uid);
+                    }
+                    return Ok(());
+                }
+                Err(BatchError::Store(StoreError::PoolEmpty)) => {
+                    // Writing the pending batches frees their buffers.
+                    self.write_touched();
+                    self.replicas.store.pool_available().await;
+                }
+                Err(BatchError::Gap { .. }) => {
+                    if !std::mem::replace(&mut following.position_sent, true) {
+                        let segment = segment.clone();
+                        self.send_position(at, &segment);
+                    }
+                    return Ok(());
+                }
+                Err(BatchError::Fenced { fence_epoch }) => {
+                    self.drop_segment(at, fence_epoch);
+                    return Ok(());
+                }
+                Err(error @ BatchError::Bad(_)) => return Err(io::Error::other(error)),
+                // Ask the leader to retry only if the whole disk is blocked, because that can end. If only this replica
+                // has failed, for example in an fsync, it stays failed even when space returns, and the last arm
+                // rejects it.
+                Err(BatchError::Store(error))
+                    if error.is_shortage() && self.replicas.store.health().write_error().is_some() =>
+                {
+                    self.following.remove(&at.uid);
+                    Message::Later { at }.encode(&mut self.out);
+                    return Ok(());
+                }
+                // The topic was deleted, or a recovery has ended the segment, while these batches were on their way.
+                Err(BatchError::Sealed { .. }) => {
+                    self.drop_segment(at, Epoch::NONE);
+                    return Ok(());
+                }
+                Err(error) => {
+                    tracing::warn!(segment = %at.uid, %error, "failed to append replicated batches");
+                    self.drop_segment(at, Epoch::NONE);
+                    return Ok(());
+                }
+            }
+        }
+    }
+
+    /// Persists that this node holds the replica. This must precede any acknowledgement: otherwise a node that lost the
+    /// file in a power failure would report that it never had any records. All new segments of the stream share one
+    /// fsync.
+    async fn register_replicas(&mut self, uid: SegmentUid) -> io::Result<()> {
+        if self.following.get(&uid).is_none_or(|following| following.registration == Registration::Done) {
+            return Ok(());
+        }
+        let new: Vec<(Segment, bool)> = self
+            .following
+            .values_mut()
+            .filter_map(|following| match std::mem::replace(&mut following.registration, Registration::Done) {
+                Registration::Done => None,
+                Registration::Missing { fresh } => Some((following.replica.segment.clone(), fresh)),
+            })
+            .collect();
+        let replicas = Arc::clone(self.replicas);
+        let recorded = exec::spawn_blocking(move || replicas.register(&new, Some(uid))).await;
+        recorded.map_err(io::Error::other)?.map_err(io::Error::other)
+    }
+
+    fn commit(&self, at: SegmentAt, committed: u64) {
+        if let Some(following) = self.following.get(&at.uid).filter(|following| following.at == at) {
+            following.replica.segment.commit(committed);
+        }
+    }
+
+    /// Handles the leader's confirmation that a suspect replica is complete again.
+    ///
+    /// The token must be this incarnation's id. A confirmation that was meant for an earlier process does not cover the
+    /// records that the replica may have lost when that process ended.
+    fn handle_clear_suspect(&mut self, at: SegmentAt, length: u64, token: u64) {
+        let Some(following) = self.following.get(&at.uid).filter(|following| following.at == at) else { return };
+        let segment = &following.replica.segment;
+        if token == self.metadata.incarnation_id() && segment.local_end() >= length {
+            self.complete.push((segment.clone(), at.epoch));
+        }
+    }
+
+    /// Clears the suspect flags in one batch. After a power failure there can be thousands, and each fsync stalls the
+    /// stream.
+    async fn clear_suspect_flags(&mut self) {
+        if self.complete.is_empty() {
+            return;
+        }
+        let (store, complete) = (self.replicas.store.clone(), std::mem::take(&mut self.complete));
+        if let Ok(Err(error)) = exec::spawn_blocking(move || store.clear_suspect(&complete)).await {
+            tracing::warn!(%error, "failed to clear the suspect flags of replicas");
+        }
+    }
+
+    fn send_position(&mut self, at: SegmentAt, segment: &Segment) {
+        let token = if self.replicas.store.is_suspect(segment) { self.metadata.incarnation_id() } else { 0 };
+        Message::Position { at, next: segment.next_index(), token }.encode(&mut self.out);
+        Message::Stored { at, stored: segment.local_end() }.encode(&mut self.out);
+    }
+
+    fn drop_segment(&mut self, at: SegmentAt, fence_epoch: Epoch) {
+        self.following.remove(&at.uid);
+        self.reject(at, fence_epoch);
+    }
+
+    fn reject(&mut self, at: SegmentAt, fence_epoch: Epoch) {
+        Message::Rejected { at, fence_epoch }.encode(&mut self.out);
+    }
+
+    fn acknowledge(&mut self) {
+        for (at, stored) in self.outbox.take() {
+            Message::Stored { at, stored }.encode(&mut self.out);
+        }
+        for at in self.outbox.take_consumed() {
+            Message::HasConsumers { at }.encode(&mut self.out);
+        }
+    }
+}
+
+/// Returns true if the metadata shows the segment as sealed or deleted, so that a leader may no longer open it here. A
+/// replica that is already open still accepts batches below the sealed end, which the store checks.
+fn is_over(state: &State, uid: SegmentUid) -> bool {
+    let Some(partition) = state.partition_by_id(uid.partition_id) else {
+        // A partition's id is the number of the command that created it. If this node has applied that command, the
+        // partition was deleted. Otherwise the partition is new, and this node's metadata is behind the leader's.
+        return state.has_assigned(uid.partition_id);
+    };
+    if uid.number > partition.last().number {
+        return false;
+    }
+    partition.segments.by_number(uid.number).is_none_or(SegmentInfo::is_sealed)
+}

@@ -1,0 +1,60 @@
+//! Describes the local replicas for other nodes, which compute the ISR and the load from these reports.
+
+use std::sync::Arc;
+
+use walrus_metadata::state::segment_spec;
+use walrus_store::Segment;
+
+use super::messages::{LedPartition, ReplicaLagReport, ReplicaReport};
+use crate::Log;
+use crate::partition::Partition;
+use crate::partition::activity::Watcher;
+use crate::partition::transactions::try_last_stable_offset;
+
+/// Lists the lagging replicas that this node knows of. Its cost does not depend on the idle partitions.
+pub(crate) fn replica_lag(log: &Log) -> ReplicaLagReport {
+    let (disconnected, followers) = log.led.lagging();
+    let lagging =
+        log.context.metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me));
+    ReplicaLagReport { incarnation_id: log.context.metadata.incarnation_id(), lagging, disconnected, followers }
+}
+
+/// Describes those of the `partitions` that this node leads.
+pub(crate) fn led(log: &Log, partitions: impl IntoIterator<Item = Arc<Partition>>) -> Vec<LedPartition> {
+    let describe = |partition: Arc<Partition>| {
+        let uid = partition.segment_uid();
+        let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
+        let average = |open: Segment| segment_spec::record_bytes(open.size_bytes()).checked_div(open.local_end());
+        let record_bytes = partition.led_segment().and_then(average).unwrap_or(0);
+        let high_watermark = partition.offsets().high_watermark;
+        let stable = partition.is_transactional().then(|| try_last_stable_offset(&partition)).flatten();
+        let last_stable_offset = stable.map(|stable| stable.min(high_watermark));
+        let open = partition.led_segment().filter(|open| open.spec().uid == uid);
+        let holes = open.map(|open| open.holes(open.committed())).unwrap_or_default();
+        LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging, holes }
+    };
+    partitions.into_iter().filter(|partition| partition.is_led_here()).map(describe).collect()
+}
+
+/// Returns this node's report.
+pub(crate) fn report(log: &Log) -> ReplicaReport {
+    ReplicaReport { led: led(log, log.partitions.all()), ..brief_report(log, false) }
+}
+
+/// See [`super::messages::ReplicaRequest::BriefReport`].
+pub(crate) fn brief_report(log: &Log, load: bool) -> ReplicaReport {
+    let mut report = ReplicaReport {
+        incarnation_id: log.context.metadata.incarnation_id(),
+        is_stopping: log.context.shutdown.is_leaving(),
+        ..ReplicaReport::default()
+    };
+    if load {
+        // If this report is lost, a partition's next one makes up for it, because high watermarks are cumulative.
+        let written = log.partitions.activities().take(Watcher::Load);
+        report.led = led(log, written.into_iter().filter_map(|id| log.partitions.by_id(id)));
+    } else {
+        report.lagging =
+            log.context.metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me));
+    }
+    report
+}

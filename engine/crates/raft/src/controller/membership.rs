@@ -1,0 +1,214 @@
+//! Cluster membership: how a node joins the cluster and registers each of its incarnations.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::types::{Member, NodeId};
+use walrus_metadata::state::{Command, NodeInfo, Outcome};
+use walrus_peer::handshake::{Purpose, fingerprint};
+use walrus_peer::{Peers, REPLACED, control};
+use walrus_security::Stream;
+
+use crate::MetadataError;
+use crate::raft::RaftNode;
+use crate::rpc::{Joined, Rejection, Reply, Request};
+
+/// Delay before retrying a join or a registration.
+const RETRY: Duration = Duration::from_millis(100);
+/// Delay before a node that was removed or replaced tries to register again.
+const REJECTED_RETRY: Duration = Duration::from_secs(1);
+/// Timeout for a join request.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a member to list the addresses that it knows.
+const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Asks the nodes at `addresses` in turn to admit this node, until one does. If the store holds records, `last` names
+/// their cluster, and only that cluster is joined.
+pub(crate) async fn join(
+    peers: &Peers,
+    addresses: &[String],
+    node_id: NodeId,
+    info: &NodeInfo,
+    last: Option<&Member>,
+) -> Result<Joined, MetadataError> {
+    let mut last_problem = vec![String::new(); addresses.len()];
+    loop {
+        for (address, last_problem) in addresses.iter().zip(&mut last_problem) {
+            let problem = match ask_to_join(peers, address, node_id, info, last).await {
+                Ok(joined) => return Ok(joined),
+                Err(problem) => problem,
+            };
+            if problem != *last_problem {
+                tracing::info!(%address, %problem, "not joined yet");
+                *last_problem = problem;
+            }
+        }
+        sleep(RETRY).await;
+    }
+}
+
+/// Asks the node at `address` once to admit this node. Returns the reason if it does not.
+pub(crate) async fn ask_to_join(
+    peers: &Peers,
+    address: &str,
+    node_id: NodeId,
+    info: &NodeInfo,
+    last: Option<&Member>,
+) -> Result<Joined, String> {
+    let (stream, answer) =
+        peers.connect_to(address, NodeId::NONE, Purpose::Join).await.map_err(|error| error.to_string())?;
+    let of_records = |last: &Member| u128::from_str_radix(&last.cluster_id, 16).ok().map(fingerprint);
+    if last.is_some_and(|last| of_records(last) != Some(fingerprint(answer.membership.cluster_id))) {
+        return Err(
+            "it belongs to a different cluster than the local records; use another --data-dir to join it".into()
+        );
+    }
+    let request = Request::Join { node_id, info: info.clone() };
+    let asked = timeout(JOIN_TIMEOUT, control::call_once(stream, &request.encode())).await;
+    let body = asked.map_err(|_| "no reply")?.map_err(|error| error.to_string())?;
+    match Reply::decode(&body)? {
+        Reply::Join(Ok(joined)) => Ok(joined),
+        Reply::Join(Err(rejection)) => Err(rejection.to_string()),
+        Reply::UnsupportedLevel(level) => Err(peers.level().refuse(level).to_string()),
+        _ => Err("unexpected reply".into()),
+    }
+}
+
+/// Exchanges addresses with the nodes at `addresses` until this node has a lease. Every address in the metadata may
+/// have changed since the last start.
+///
+/// If that takes long, it also contacts the other members, one per round, and those that they know. A leader that was
+/// elected in this node's absence knows only its old address, and pre-votes keep this node from deposing that leader.
+/// Unless this node finds the leader, the two would never connect.
+pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) {
+    let began = Instant::now();
+    // The addresses of the current pass, of which the first `contacted` are done.
+    let (mut members, mut contacted) = (Vec::new(), 0);
+    while !raft_node.holder.lease().is_valid() {
+        for address in &addresses {
+            raft_node.introduce_to(address).await;
+        }
+        if contacted == members.len() && began.elapsed() > raft_node.timeouts.election {
+            (members, contacted) = ([addresses.clone(), raft_node.addresses_of_others()].concat(), 0);
+        }
+        if let Some(member) = members.get(contacted) {
+            contacted += 1;
+            let mut found = raft_node.ask_for_addresses(member).await.unwrap_or_default();
+            found.retain(|address| !members.contains(address));
+            // Addresses from a running member are more recent than those in the local metadata, so try them next.
+            members.splice(contacted..contacted, found);
+        }
+        sleep(RETRY).await;
+    }
+}
+
+/// Registers this incarnation, and registers it again whenever the metadata disagrees.
+pub(crate) async fn register(raft_node: Arc<RaftNode>) {
+    let mut applied = raft_node.view.index();
+    let mut logged = false;
+    loop {
+        applied.borrow_and_update();
+        let registered = raft_node.view.read(|state| state.nodes.get(&raft_node.node_id) == Some(&raft_node.info));
+        if registered {
+            if applied.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        let command = Command::RegisterNode { node_id: raft_node.node_id, info: raft_node.info.clone() };
+        let outcome = raft_node.propose(command).await;
+        // A removed node may never learn the outcome of its proposals, so check the state.
+        let has_left = raft_node.view.read(|state| {
+            let is_known = state.generation(raft_node.node_id) >= Some(raft_node.info.generation);
+            is_known && !state.nodes.contains_key(&raft_node.node_id)
+        });
+        match outcome {
+            Ok(Outcome::Registered(_)) => {}
+            Ok(Outcome::UnsupportedLevel(level)) => {
+                raft_node.view.level.refuse(level);
+                return;
+            }
+            _ if has_left => {
+                tracing::info!(
+                    node_id = %raft_node.node_id,
+                    "this node has left the cluster and can be stopped; to rejoin, use an empty --data-dir and --join"
+                );
+                sleep(REJECTED_RETRY).await;
+            }
+            Ok(_) => {
+                tracing::error!(node_id = %raft_node.node_id, "{REPLACED}");
+                sleep(REJECTED_RETRY).await;
+            }
+            Err(error) => {
+                if matches!(error, MetadataError::OutOfReach(_)) && !std::mem::replace(&mut logged, true) {
+                    tracing::error!(node_id = %raft_node.node_id, "{error}");
+                }
+                sleep(RETRY).await;
+            }
+        }
+    }
+}
+
+impl RaftNode {
+    /// Returns the peer addresses that the other nodes have registered.
+    pub(crate) fn addresses_of_others(&self) -> Vec<String> {
+        self.view.read(|state| {
+            let others = state.nodes.iter().filter(|(node_id, _)| **node_id != self.node_id);
+            others.map(|(_, node)| node.peer_address.clone()).collect()
+        })
+    }
+
+    /// Exchanges addresses with the node at `address`. Returns the connection if that is another member.
+    async fn introduce_to(&self, address: &str) -> Option<Stream> {
+        let (stream, answer) = self.peers.connect_to(address, NodeId::NONE, Purpose::Control).await.ok()?;
+        (answer.node_id != self.node_id).then(|| {
+            self.peers.learn(answer.node_id, address);
+            stream
+        })
+    }
+
+    /// Like [`RaftNode::introduce_to`], but returns the addresses in that member's metadata.
+    async fn ask_for_addresses(&self, address: &str) -> Option<Vec<String>> {
+        let stream = self.introduce_to(address).await?;
+        let request = Request::Addresses.encode();
+        let body = timeout(ADDRESSES_TIMEOUT, control::call_once(stream, &request)).await.ok()?.ok()?;
+        if let Ok(Reply::Addresses(addresses)) = Reply::decode(&body) { Some(addresses) } else { None }
+    }
+
+    /// Registers a node with an empty directory under its next generation.
+    pub(crate) async fn admit_node(&self, node_id: NodeId, info: NodeInfo) -> Result<Reply, Rejection> {
+        // Choose the generation before verifying that this incarnation is still waiting to join. If this or another
+        // incarnation is admitted in the meantime, the chosen generation is taken and the command changes nothing. In
+        // the opposite order, a delayed request could register yet another generation and replace the admitted node.
+        self.read_index.catch_up().await.map_err(|_| Rejection::NotLeader)?;
+        if self.view.read(|state| state.nodes.is_empty()) {
+            // The node that founded the cluster must register first, because its registration sets the feature level.
+            return Err(Rejection::NotRegistered);
+        }
+        let generation = self.view.read(|state| {
+            let known = state.nodes.get(&node_id).filter(|_| injected_bugs::is_on(Bug::OldVoterReturns));
+            known.map_or_else(|| state.generation_to_join(node_id, &info), |known| known.generation)
+        });
+        if !self.peers.is_waiting_at(&info.peer_address, node_id, info.incarnation_id).await {
+            return Err(Rejection::OutOfReach(info.peer_address));
+        }
+        let command = Command::RegisterNode { node_id, info: NodeInfo { generation, ..info } };
+        match self.propose(command).await {
+            Ok(Outcome::Registered(generation)) => {
+                let former_cluster_ids = self.peers.former_clusters().iter().map(|id| format!("{id:032x}")).collect();
+                Ok(Reply::Join(Ok(Joined {
+                    cluster_id: format!("{:032x}", self.cluster_id),
+                    generation,
+                    former_cluster_ids,
+                })))
+            }
+            Ok(Outcome::UnsupportedLevel(level)) => Ok(Reply::UnsupportedLevel(level)),
+            Err(MetadataError::NodeIdInUse(node_id)) => Err(Rejection::NodeIdInUse(node_id)),
+            Err(MetadataError::OutOfReach(address)) => Err(Rejection::OutOfReach(address)),
+            Err(MetadataError::Unknown) => Err(Rejection::Unknown),
+            _ => Err(Rejection::NotLeader),
+        }
+    }
+}

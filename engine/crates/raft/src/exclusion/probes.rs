@@ -1,0 +1,139 @@
+//! Tests this node's links while any of them is suspect, and reports the failing ones to the voters.
+//!
+//! A probe does what replication and forwarding need: it opens a connection, and sends more than a packet each way. A
+//! report is small and takes the control connection, so it arrives if a lease request would.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use walrus_common::collections::{CollectOrdered, SmallMap};
+use walrus_common::types::NodeId;
+use walrus_metadata::state::{Incarnation, NodeInfo};
+use walrus_peer::control;
+use walrus_peer::handshake::Purpose;
+
+use super::{CHECK_INTERVAL, FAILED_PROBES, Links};
+use crate::raft::RaftNode;
+use crate::raft::types::node_of;
+use crate::rpc::{Reply, Request};
+
+/// Size of a probe. It exceeds a jumbo frame, so a probe fails on a path that drops full-size packets.
+const PROBE_BYTES: usize = 10 << 10;
+/// Timeout for each of a probe's two steps, and for a report.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after a round of probes, unless a link has just begun to fail. Such a link is probed again without it.
+const ROUND_INTERVAL: Duration = Duration::from_millis(800);
+/// How long a voter keeps a report. This must exceed the slowest round of probes plus a slow delivery. Otherwise a
+/// report could expire before the next one arrives, and an excluded node would be admitted again in between.
+pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(5);
+
+/// Runs rounds of probes while this node has no lease, suspects a link, or has a report to withdraw.
+pub(crate) async fn run(raft_node: Arc<RaftNode>) {
+    let links = &raft_node.links;
+    let mut has_complained = false;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let suspects = links.in_doubt(raft_node.peers.take_suspects());
+        // A node that has stopped asking for leases is already treated as dead, so excluding it would change nothing.
+        // Do not probe if such nodes are the only suspects.
+        let silent = links.without_reporters(raft_node.view.read(|state| raft_node.liveness.silent(state)));
+        let has_trouble = || !raft_node.holder.lease().is_valid();
+        if !may_probe(&raft_node) || !has_trouble() && !has_complained && suspects.is_subset(&silent) {
+            links.record_round([]);
+            continue;
+        }
+
+        // Probe the voters together with the suspects, so that a node whose own network is broken reports all of them
+        // at once. If it reported only one node at first, the voters could exclude that healthy node instead.
+        let voters: BTreeSet<NodeId> = raft_node.voters().into_iter().map(node_of).collect_ordered();
+        let targets: Vec<(Incarnation, String)> = raft_node.view.read(|state| {
+            let others = suspects.union(&voters).filter(|node_id| **node_id != raft_node.node_id);
+            let known = others.filter_map(|&node_id| Some((node_id, state.nodes.get(&node_id)?)));
+            let target = |(node_id, node): (NodeId, &NodeInfo)| {
+                (Incarnation { node_id, incarnation_id: node.incarnation_id }, node.peer_address.clone())
+            };
+            known.map(target).collect()
+        });
+        let passed = join_all(targets.iter().map(|(node, address)| probe(&raft_node, node.node_id, address))).await;
+        let (failing, is_in_doubt) = links.record_round(targets.into_iter().map(|(node, _)| node).zip(passed));
+
+        let complains = has_trouble() || failing.iter().any(|node| !silent.contains(&node.node_id));
+        // When the trouble has ended, send one more report, which replaces the previous one on each voter.
+        if std::mem::replace(&mut has_complained, complains) || complains {
+            for voter in voters.into_iter().filter(|voter| *voter != raft_node.node_id) {
+                tokio::spawn(report(Arc::clone(&raft_node), voter, failing.clone()));
+            }
+        }
+        if !is_in_doubt {
+            sleep(ROUND_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns true if the feature level allows probes and this node is not stalled. A stalled node deliberately stops
+/// renewing its lease, and its reports would make that look like a network fault.
+fn may_probe(raft_node: &RaftNode) -> bool {
+    !raft_node.holder.self_check().is_stalled()
+}
+
+/// Returns true if the node at `address` can be used.
+async fn probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> bool {
+    // Use the full backoff only if this node is itself starved. A peer behind a slow link also raises the backoff of
+    // the nodes that wait for it, and the longer timeout would then let that peer pass the probe.
+    let backoff = raft_node.peers.backoff();
+    let time =
+        if raft_node.holder.self_check().is_starved() { backoff.scale(TIMEOUT) } else { backoff.for_lease(TIMEOUT) };
+    let connected = timeout(time, raft_node.peers.connect_to(address, node_id, Purpose::Control)).await;
+    let Ok(Ok((stream, _))) = connected else { return false };
+    let request = Request::Probe(" ".repeat(PROBE_BYTES)).encode();
+    let reply = timeout(time, control::call_once(stream, &request)).await;
+    matches!(reply, Ok(Ok(body)) if matches!(Reply::decode(&body), Ok(Reply::Probe(_))))
+}
+
+async fn report(raft_node: Arc<RaftNode>, voter: NodeId, failing: Vec<Incarnation>) {
+    let reply = timeout(raft_node.peers.backoff().scale(TIMEOUT), raft_node.call(voter, Request::Links { failing }));
+    // Consider this node excluded only if it has also lost its lease. A single voter cannot exclude a node, and the
+    // voter that says so may be the broken one.
+    if matches!(reply.await, Ok(Ok(Reply::Links { is_excluded: true }))) && !raft_node.holder.lease().is_valid() {
+        if !raft_node.links.is_excluded() {
+            tracing::error!(%voter, "this node is excluded, because its links to other nodes fail; check the network");
+        }
+        raft_node.links.inner.lock().told_at = Some(Instant::now());
+    }
+}
+
+impl Links {
+    /// Adds to `suspects` the nodes that have failed their last probe, and all that occur in a report.
+    pub(super) fn in_doubt(&self, mut suspects: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let inner = self.inner.lock();
+        let failed = inner.failures.iter().filter(|(_, failures)| **failures > 0).map(|(node, _)| node);
+        let reported = inner.reports.iter().flat_map(|(from, (failing, _))| failing.iter().chain([from]));
+        suspects.extend(failed.chain(reported).map(|node| node.node_id));
+        suspects
+    }
+
+    /// Removes from `silent` the nodes that have sent a report. They are running although they ask this node for no
+    /// lease, as is the case for a Raft leader that the others ignore.
+    pub(super) fn without_reporters(&self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let inner = self.inner.lock();
+        silent.retain(|node_id| inner.reports.keys().all(|from| from.node_id != *node_id));
+        silent
+    }
+
+    /// Records the result of each probe in a round, and forgets the nodes that were not probed. Returns the nodes that
+    /// this one cannot use, and whether any other node has failed a probe but not yet often enough to count as failing.
+    pub(super) fn record_round(
+        &self,
+        round: impl IntoIterator<Item = (Incarnation, bool)>,
+    ) -> (Vec<Incarnation>, bool) {
+        let mut inner = self.inner.lock();
+        let count =
+            |(node, has_passed)| (node, if has_passed { 0 } else { inner.failures.get(&node).unwrap_or(&0) + 1 });
+        let failures: SmallMap<Incarnation, u32> = round.into_iter().map(count).collect_ordered();
+        inner.failures = failures;
+        (inner.failing().collect(), inner.failures.values().any(|failures| (1..FAILED_PROBES).contains(failures)))
+    }
+}

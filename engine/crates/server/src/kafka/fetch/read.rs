@@ -1,0 +1,241 @@
+//! Reads one partition of a `Fetch`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+use walrus_broker::Broker;
+use walrus_common::records::RecordFormat;
+use walrus_common::types::{NodeId, Offset};
+use walrus_context::error::{BrokerError, ErrorKind};
+use walrus_partitions::partition::{Partition, Route};
+use walrus_partitions::read::{Isolation, PartitionVersion, ReadError, ReadRequest, ReadResult, Reader};
+use walrus_store::RecordBytes;
+
+use super::holes::read_past_holes;
+use crate::kafka::errors::Code;
+use crate::kafka::leader_wait::LeaderWait;
+use crate::kafka::messages::records::{AbortedTransaction, FetchPartition, LeaderIdAndEpoch};
+use crate::stored_reply::Source;
+
+/// How long a follower waits to catch up with a consumer's offset, in addition to the wait for a rollover. Sending the
+/// consumer back to the leader would be no faster, because librdkafka pauses the partition for half a second when it
+/// switches to the leader, and again when it switches back.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// What a client wants from a partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+pub(super) struct Position {
+    pub offset: i64,
+    pub max_bytes: usize,
+    pub isolation: Isolation,
+}
+
+impl Position {
+    pub(super) fn new(wanted: &FetchPartition, isolation: Isolation) -> Self {
+        Position { offset: wanted.fetch_offset, max_bytes: wanted.partition_max_bytes.max(0) as usize, isolation }
+    }
+}
+
+/// The offsets in a response. All are −1 after an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+pub(super) struct PartitionOffsets {
+    /// The offset after the last committed record.
+    pub high_watermark: i64,
+    /// −1 if this node does not know it yet.
+    pub last_stable_offset: i64,
+    pub(super) log_start_offset: i64,
+}
+
+impl PartitionOffsets {
+    /// Returns the offset up to which a consumer may read.
+    pub(super) fn end(self, isolation: Isolation) -> i64 {
+        if isolation == Isolation::ReadCommitted { self.last_stable_offset } else { self.high_watermark }
+    }
+}
+
+/// One partition of the response.
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+pub(super) struct PartitionData {
+    pub code: Code,
+    pub offsets: PartitionOffsets,
+    /// Where the client should fetch instead.
+    pub(super) leader: Option<LeaderIdAndEpoch>,
+    /// The aborted transactions in `records`, for a `read_committed` consumer.
+    pub(super) aborted: Vec<AbortedTransaction>,
+    pub(super) records: Vec<RecordBytes>,
+    /// Number of offsets that were read and have no record.
+    pub(super) holes: u64,
+    /// The last of `records` is a marker that stands for a hole, and is not in the log.
+    pub(super) has_added_marker: bool,
+    /// The read that returned `records`, except for an added marker. It is repeated if the records have to be released
+    /// from memory before they are sent.
+    pub(super) source: Option<Source>,
+    /// The partition and the offset behind `records`. `None` unless a read has succeeded.
+    pub(super) next: Option<(Arc<Partition>, Offset)>,
+    /// The node that the client should fetch from instead. There are no records then.
+    pub(super) preferred_follower: Option<NodeId>,
+}
+
+impl PartitionData {
+    pub(super) fn idle(offsets: PartitionOffsets) -> Self {
+        PartitionData {
+            code: Code::None,
+            offsets,
+            leader: None,
+            aborted: Vec::new(),
+            records: Vec::new(),
+            holes: 0,
+            has_added_marker: false,
+            source: None,
+            next: None,
+            preferred_follower: None,
+        }
+    }
+
+    pub(super) fn error(code: Code) -> Self {
+        let unknown = PartitionOffsets { high_watermark: -1, last_stable_offset: -1, log_start_offset: -1 };
+        PartitionData { code, ..PartitionData::idle(unknown) }
+    }
+
+    /// Builds the answer for a successful read.
+    fn read(partition: Arc<Partition>, request: ReadRequest, result: ReadResult) -> Self {
+        let ReadRequest { offset, max_bytes, .. } = request;
+        let ReadResult { records: read, offsets, last_stable_offset: stable, aborted } = result;
+        // Start from the high watermark, not from the readable end of this node, which can trail it. A response with
+        // records from a follower's replica may already have passed the readable end.
+        let end = offsets.end_of_records(offsets.high_watermark);
+        // The client may have read records that were lost since. Never report a high watermark below its position.
+        let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
+        let aborted = aborted.iter().map(|transaction| AbortedTransaction {
+            producer_id: transaction.producer_id,
+            first_offset: transaction.first_offset.0 as i64,
+        });
+        let source = (read.count > 0).then(|| Source {
+            partition: Arc::clone(&partition.name),
+            offset,
+            count: read.count,
+            max_bytes,
+            format: RecordFormat::Kafka,
+        });
+        let next = Some((partition, read.next_offset));
+        PartitionData {
+            code: Code::None,
+            offsets: PartitionOffsets {
+                high_watermark: high_watermark.0 as i64,
+                last_stable_offset: stable.map_or(-1, |stable| stable.min(high_watermark).0 as i64),
+                log_start_offset: offsets.log_start_offset.0 as i64,
+            },
+            leader: None,
+            aborted: aborted.collect(),
+            records: read.chunks,
+            holes: 0,
+            has_added_marker: false,
+            source,
+            next,
+            preferred_follower: None,
+        }
+    }
+
+    /// Returns false for an error or a referral to a follower. Either one ends the fetch's wait at once, and is
+    /// included in an incremental response even if the previous response had it too.
+    pub(super) fn is_served(&self) -> bool {
+        self.code == Code::None && self.preferred_follower.is_none()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.records.iter().map(RecordBytes::len).sum()
+    }
+
+    pub(super) fn count_as_consumed(&self) {
+        if let (Some((partition, _)), Some(source)) = (&self.next, &self.source) {
+            partition.consumed.add(source.count.saturating_sub(self.holes), self.bytes());
+        }
+    }
+
+    /// Returns true if the consumer could have read further, so that waiting would not enlarge the response.
+    pub(super) fn is_truncated(&self, isolation: Isolation) -> bool {
+        self.next.as_ref().is_some_and(|(_, next)| (next.0 as i64) < self.offsets.end(isolation))
+    }
+}
+
+/// Reads one partition. `capacity` is the space left in the response in bytes, or `None` if it is full.
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+pub(super) async fn read(
+    broker: &Broker,
+    partition: &Arc<Partition>,
+    wanted: Position,
+    capacity: Option<usize>,
+    leader_wait: LeaderWait,
+    zero_copy: bool,
+    reader: Reader,
+) -> PartitionData {
+    let Ok(offset) = u64::try_from(wanted.offset).map(Offset) else {
+        return PartitionData::error(Code::OffsetOutOfRange);
+    };
+    let max_records = if capacity.is_some() { u64::MAX } else { 0 };
+    let batches = ReadRequest::batches(offset, max_records, wanted.max_bytes.min(capacity.unwrap_or(0)));
+    let request = ReadRequest { isolation: wanted.isolation, reader, zero_copy, ..batches };
+    read_past_holes(broker, partition, request, leader_wait).await
+}
+
+/// Reads on this node, and waits briefly if it is about to lead the partition, or to catch up as a follower in the
+/// client's rack. The fetch is not forwarded to another leader, because the client would then learn neither the new
+/// leader nor its own lag.
+pub(super) async fn read_here(
+    broker: &Broker,
+    partition: &Arc<Partition>,
+    request: ReadRequest,
+    leader_wait: LeaderWait,
+) -> PartitionData {
+    // Without a lease, fail at once: the other partitions may have records to return.
+    let may_wait = || {
+        matches!(partition.route(), Route::Here | Route::Wait)
+            && broker.context.lease.is_valid()
+            && !leader_wait.is_over(&broker.log, partition)
+    };
+    let catch_up_deadline = leader_wait.deadline + CATCH_UP_TIMEOUT;
+    let may_catch_up =
+        || broker.log.is_follower(partition) && broker.context.lease.is_valid() && Instant::now() < catch_up_deadline;
+    loop {
+        let observed = partition.route_and_last();
+        let version = (request.reader == Reader::NearbyConsumer).then(|| PartitionVersion::of(partition));
+        match broker.log.read(partition, request).await {
+            Ok(result) => return PartitionData::read(Arc::clone(partition), request, result),
+            Err(ReadError::NotHere(_))
+                if let Some(version) = version
+                    && may_catch_up() =>
+            {
+                let _ = timeout_at(catch_up_deadline, version.outdated()).await;
+            }
+            Err(ReadError::NotHere(_)) if may_wait() => {
+                let _ = timeout_at(leader_wait.deadline, partition.changed_since(observed)).await;
+            }
+            Err(error) => return PartitionData::error(code_of(BrokerError::from(error).kind)),
+        }
+    }
+}
+
+/// Returns a code that is valid in a fetch response. Java consumers treat any other as fatal, even a retriable one.
+pub(in crate::kafka) fn code_of(kind: ErrorKind) -> Code {
+    match kind.into() {
+        code @ (Code::OffsetOutOfRange | Code::UnknownTopicOrPartition | Code::NotLeaderOrFollower) => code,
+        _ => Code::StorageError,
+    }
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transient_errors_map_to_codes_that_consumers_retry() {
+        for kind in [ErrorKind::Overloaded, ErrorKind::Timeout, ErrorKind::DiskFull, ErrorKind::Corrupt] {
+            assert_eq!(code_of(kind), Code::StorageError);
+        }
+        assert_eq!(code_of(ErrorKind::NotReady), Code::NotLeaderOrFollower);
+        assert_eq!(code_of(ErrorKind::UnknownTopic), Code::UnknownTopicOrPartition);
+    }
+}

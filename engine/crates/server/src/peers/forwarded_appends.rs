@@ -1,0 +1,196 @@
+//! Serves the client requests that other nodes forward to this one as the partition leader. See
+//! [`walrus_broker::forward`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use walrus_broker::forward::REPLY_TIMEOUT;
+use walrus_broker::forward::generations::Sender;
+use walrus_broker::forward::messages::{
+    BrokerRequest, ForwardedGroup, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written, take_group,
+};
+use walrus_broker::{Broker, Origin, RequestContext};
+use walrus_common::records::kafka::RecordBatch;
+use walrus_common::records::{PREFIX_BYTES, put_prefix};
+use walrus_common::types::Offset;
+use walrus_context::error::{BrokerError, ErrorKind};
+use walrus_partitions::append::{Accepted, Blocked, NotReady, Payload};
+use walrus_partitions::partition::Partition;
+use walrus_peer::frame::read_frame;
+use walrus_security::Stream;
+
+use crate::kafka::Validator;
+
+/// How long this node waits to apply the metadata up to the sender's index.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const _: () = assert!(CATCH_UP_TIMEOUT.as_millis() < REPLY_TIMEOUT.as_millis());
+
+/// A connection frees its buffer after a request larger than this. Only large `APPEND`s exceed it, and the connection
+/// may then be idle for days.
+const KEPT_BYTES: usize = 1 << 20;
+
+/// Serves the requests of one connection, until the node stops.
+pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Stream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let mut input = BytesMut::new();
+    let mut stopped = std::pin::pin!(broker.context.shutdown.stopped());
+    loop {
+        let frame = tokio::select! {
+            biased;
+            () = &mut stopped => return send_stopping(stream).await,
+            frame = read_frame(&mut stream, &mut input) => frame?,
+        };
+        let Some((kind, mut body)) = frame else { return Ok(()) };
+        let was_large = body.len() > KEPT_BYTES;
+        let index = body.try_get_u64_le().map_err(io::Error::other)?;
+        // Apply the metadata that the sender had seen, so that both agree on the partition's leader. After a timeout,
+        // proceed with the current metadata. That is safe, because an append checks the epoch regardless.
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, broker.log.wait_applied(index)).await;
+        let mut reply = vec![0; PREFIX_BYTES];
+        reply.put_u8(kind);
+        match kind {
+            WRITE => store(broker, sender, &body, &mut reply).await.ok_or(io::ErrorKind::InvalidData)?,
+            _ => handle_request(broker, body, &mut reply).await.ok_or(io::ErrorKind::InvalidData)?,
+        }
+        let length = (reply.len() - PREFIX_BYTES) as u32;
+        reply[..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
+        stream.send(&reply).await?;
+        if was_large && input.is_empty() {
+            input = BytesMut::new();
+        }
+    }
+}
+
+/// Notifies the sender that no further request will be read, so that it can safely retry one in flight on another node.
+async fn send_stopping(mut stream: Stream) -> io::Result<()> {
+    let mut frame = Vec::with_capacity(PREFIX_BYTES + 1);
+    put_prefix(&mut frame, 1);
+    frame.put_u8(STOPPING);
+    stream.send(&frame).await?;
+    stream.shutdown().await?;
+    // Closing a socket with unread input sends a TCP reset, which could destroy the frame.
+    while stream.read(&mut [0; 4096]).await? > 0 {}
+    Ok(())
+}
+
+/// Handles a [`BrokerRequest`] and encodes its response. Returns `None` if the frame is malformed.
+async fn handle_request(broker: &Arc<Broker>, mut body: Bytes, reply: &mut Vec<u8>) -> Option<()> {
+    let context = RequestContext {
+        origin: Origin::Node,
+        reply_bytes_max: body.try_get_u32_le().ok()? as usize,
+        leader_deadline: None,
+        zero_copy: false,
+    };
+    let response = match serde_json::from_slice::<BrokerRequest<'_>>(&body) {
+        Ok(request) => broker.handle(request, context).await,
+        Err(error) => Err(BrokerError::new(ErrorKind::BadRequest, error.to_string())),
+    };
+    put_response(reply, &response);
+    Some(())
+}
+
+/// The accepted prefix of one forwarded group, and the reason why the remainder was not accepted.
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+struct Appended {
+    pub accepted: Vec<(Arc<Partition>, Accepted)>,
+    pub rest: Remainder,
+}
+
+/// Appends the groups of a write, waits until they are committed and encodes their outcomes. Returns `None` if the
+/// frame is malformed.
+async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &mut Vec<u8>) -> Option<()> {
+    let generation = body.try_get_u64_le().ok()?;
+    let mut groups = Vec::new();
+    while !body.is_empty() {
+        let group = take_group(&mut body)?;
+        let batch = if group.is_batch { Some(batch_of(broker, &group).await?) } else { None };
+        groups.push(append(broker, sender, generation, &group, batch).await);
+    }
+    // Start writing all groups before waiting for the first one.
+    groups.iter().flat_map(|group| &group.accepted).for_each(|(_, accepted)| accepted.segment.start_writing());
+    for group in groups {
+        put_written(reply, &wait_for_commit(broker, group).await);
+    }
+    Some(())
+}
+
+/// Returns the Kafka batch of a group, or `None` if it is malformed or has a producer id. The sender has already
+/// validated the batch. It is validated again because that also collects the facts about its records that the topic's
+/// rules are checked against.
+async fn batch_of<'a>(broker: &Broker, group: &ForwardedGroup<'a>) -> Option<RecordBatch<'a>> {
+    let [bytes] = group.records[..] else { return None };
+    let mut batch = RecordBatch::parse(bytes).ok().filter(|batch| batch.sequence.is_none())?;
+    if batch.is_compressed() {
+        Validator::default().validate(broker.log.decoders(), &mut batch).await.ok()?;
+    }
+    Some(batch)
+}
+
+/// Appends as many records of a group as this node can accept, or its `batch`. It never waits for a leader change.
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+async fn append(
+    broker: &Arc<Broker>,
+    sender: &Sender,
+    generation: u64,
+    group: &ForwardedGroup<'_>,
+    batch: Option<RecordBatch<'_>>,
+) -> Appended {
+    let mut appended = Appended { accepted: Vec::new(), rest: Remainder::Nothing };
+    let mut left = &group.records[..];
+    while !left.is_empty() {
+        let Some(partition) = broker.log.partitions().get(group.partition) else {
+            // Either this node has not applied the partition's creation or the sender has not applied its deletion. The
+            // sender looks it up again.
+            appended.rest = Remainder::NotLeader;
+            break;
+        };
+        let taken = {
+            let payload = Payload::Forwarded { at: group.at, records: left, take: group.take };
+            // While the guard is held, no write of a newer generation from this sender can be appended.
+            let current = sender.enter(generation);
+            current.ok_or(Blocked::NotReady(NotReady::OtherSegment)).and_then(|_current| match batch {
+                Some(batch) => broker.log.append_forwarded_batch(&partition, group.at, batch),
+                None => broker.log.append(&partition, payload),
+            })
+        };
+        match taken {
+            Ok(accepted) => {
+                left = if batch.is_some() { &[] } else { &left[accepted.count as usize..] };
+                broker.counters.add_records(accepted.count);
+                appended.accepted.push((partition, accepted));
+            }
+            Err(Blocked::BackPressure(lacking)) => broker.log.wait_for_capacity(lacking).await,
+            Err(Blocked::Rejected(rejection)) => {
+                appended.rest = Remainder::Rejected(rejection);
+                break;
+            }
+            Err(_) => {
+                appended.rest = Remainder::NotLeader;
+                break;
+            }
+        }
+    }
+    appended
+}
+
+/// Waits until all accepted records of a group are committed or have failed.
+async fn wait_for_commit(broker: &Arc<Broker>, group: Appended) -> WriteOutcome {
+    let first_offset = group.accepted.first().map_or(Offset::default(), |(_, accepted)| accepted.first_offset());
+    let mut written = WriteOutcome { first_offset, stored: 0, rest: group.rest };
+    let mut accepted = group.accepted.into_iter();
+    while let Some((partition, part)) = accepted.next() {
+        let outcome = part.outcome(&broker.log, &partition).await;
+        written.stored += outcome.stored as u32;
+        if let Some(rejection) = outcome.rejection {
+            // If the group continues in a later segment, this error does not apply to those records, and they may have
+            // been stored. Report the outcome as unknown in that case.
+            let is_last = accepted.len() == 0;
+            written.rest = Remainder::Rejected(if is_last { rejection } else { BrokerError::append_outcome_unknown() });
+            break;
+        }
+    }
+    written
+}

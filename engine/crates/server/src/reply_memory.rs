@@ -1,0 +1,40 @@
+//! Accounts for the memory of one reply until it is sent.
+
+use std::sync::Arc;
+
+use walrus_context::budget::{Budget, Reservation};
+use walrus_context::error::{BrokerError, ErrorKind};
+
+/// Replies up to this size need no reservation.
+pub(crate) const SMALL_BYTES: usize = 64 << 10;
+
+/// The memory available for one reply: [`SMALL_BYTES`], or a larger reservation from the shared reply budget.
+#[derive(Default)]
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+pub(crate) struct ReplyMemory {
+    reserved: Option<Reservation>,
+}
+
+impl ReplyMemory {
+    /// Returns the size of the largest reply that this memory covers.
+    pub(crate) fn reply_bytes_max(&self) -> usize {
+        self.reserved.as_ref().map_or(SMALL_BYTES, |reserved| reserved.amount().max(SMALL_BYTES))
+    }
+
+    /// Ensures that a reply of `bytes` is covered. On `Overloaded`, the previous reservation is released too.
+    pub(crate) fn grow(&mut self, replies: &Arc<Budget>, bytes: usize) -> Result<(), BrokerError> {
+        if bytes > self.reply_bytes_max() {
+            self.reserved = None;
+            self.reserved = replies.try_reserve_message(bytes);
+            if self.reserved.is_none() {
+                return Err(BrokerError::new(ErrorKind::Overloaded, "too many replies are waiting for their clients"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the reservation, which the caller must hold until the reply is sent.
+    pub(crate) fn into_reservation(self) -> Option<Reservation> {
+        self.reserved
+    }
+}

@@ -1,0 +1,7 @@
+//! Tests of `walrus-broker`.
+
+mod group_admin;
+mod replica_states;
+mod share_groups;
+mod status;
+mod topics;

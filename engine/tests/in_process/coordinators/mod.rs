@@ -1,0 +1,4 @@
+//! Tests of `walrus-coordinators`.
+
+mod state_log;
+mod transactions;

@@ -1,0 +1,7 @@
+//! Tests of `walrus-lifecycle`.
+
+mod offload;
+mod reconfigure;
+mod recovery;
+mod removal;
+mod repair;

@@ -1,0 +1,10 @@
+//! Tests of `walrus-partitions`.
+
+mod compaction;
+mod producer_replay;
+mod rollover;
+mod rpc;
+mod schedule;
+mod time_search;
+mod transactions;
+mod watchdog;
