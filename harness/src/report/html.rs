@@ -165,5 +165,6 @@ impl<'s> Sheet<'s> {
 }
 
 fn ratio(ratio: &Ratio) -> Markup {
-    html! { b { (ratio.text) } " " span.verdict.(Tone::of_standing(ratio.standing).class()) { (ratio.standing) } }
+    let tone = Tone::of_standing(ratio.standing);
+    html! { b { (ratio.text) } " " span.verdict.(tone.class()) { (ratio.standing.to_string()) } }
 }
