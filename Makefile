@@ -29,9 +29,8 @@ endif
 REV ?= d547933
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
-# The revision of the latest release. `make test-upgrade` rolls a cluster from it to the working tree and back.
+# The revision of the latest release. The suite `upgrade` rolls a cluster from it to the working tree and back.
 PREVIOUS_RELEASE := 50ac37597c0e
-PREVIOUS = $(TARGET)/previous-release/$(PREVIOUS_RELEASE)
 
 # Local cluster options: make cluster-bootstrap NODES=5 SECURE=1, make cluster-kill N=2
 NODES ?=
@@ -43,6 +42,13 @@ PORT_OFFSET ?=
 CUTS ?=
 SEED ?=
 DURABILITY ?=
+
+# The variant of sim, tlc or power-cuts: make tlc MODE=small
+MODE :=
+# $(call modes,<names>) stops make unless MODE is empty or one of them.
+modes = $(if $(filter-out $(1),$(MODE)),$(error MODE must be empty or one of: $(1)))
+# $(call unused,<options>) stops make if one of them is set.
+unused = $(foreach name,$(1),$(if $($(name)),$(error MODE=$(MODE) does not take $(name))))
 
 # Length of the soak test and of `make mutants`: make soak MINUTES=120 SEED=7
 MINUTES ?=
@@ -109,22 +115,10 @@ SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
 SIM_LONG = $(SIM) --profile sim
 SCENARIOS = $(PLAIN) test --release -p walrus-engine --test cluster --
 CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PORT_OFFSET),--port-offset $(PORT_OFFSET))
-
-# A target that runs real clients installs them in a directory of its own, such as target/queues for test-queues.
-WORK = $(TARGET)/$(@:test-%=%)
-VENV = $(WORK)/python/bin
-
-# $(call install_python,<directory with a requirements.txt>)
-define install_python
-python3 -m venv $(WORK)/python
-$(VENV)/pip install -q -r $(1)/requirements.txt
-endef
-
-# $(call install_jars,<pom.xml and Maven's options>,<subdirectory>). Maven would leave older versions on the class path.
-define install_jars
-rm -rf $(WORK)/$(2)
-mvn -q -B -f $(1) dependency:copy-dependencies -DoutputDirectory=$(WORK)/$(2)
-endef
+# The runner in tests/, with the variables that its suites use.
+CHECK = TARGET=$(TARGET) PACKAGED=$(PACKAGED) PREVIOUS_RELEASE=$(PREVIOUS_RELEASE) ENGINE_TESTS='$(ENGINE_TESTS)' python3 -m tests
+# The variables of the command line, quoted for the shell. They are not expanded, because a `$` may belong to a regex.
+GIVEN = $(foreach name,$(.VARIABLES),$(if $(filter command,$(origin $(name))),'$(name)=$(subst ','\'',$(value $(name)))'))
 
 .DEFAULT_GOAL := help
 # Every target with a plain name is a command, although some share their name with a directory.
@@ -147,6 +141,9 @@ dist: ## Build static binaries as a tarball, a Debian package and a wheel in tar
 	@deploy/dist.sh --check
 	RUSTFLAGS="-C target-feature=+crt-static" $(PLAIN) build --locked --profile packaged --target $(HOST) -p walrus-engine
 	deploy/dist.sh $(PACKAGED) $(TARGET)/dist
+
+manifest: ## Generate deploy/kubernetes.yaml from the Helm chart (needs Python and micromamba)
+	@$(CHECK) SUITE=lint-helm UPDATE=1
 
 clean: ## Remove build outputs and unpublished benchmark results
 	$(PLAIN) clean
@@ -179,245 +176,78 @@ test: ## Run the quick unit tests and single-node tests (needs only Rust)
 test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11, Java, micromamba)
 	$(ENGINE_TESTS) --lib --test broker --test clients -- --ignored --test-threads=$(SLOW_THREADS)
 	$(ENGINE_TESTS) --test metadata --test cluster -- --test-threads=$(SLOW_THREADS)
-	@$(MAKE) --no-print-directory test-sim
-	@if python3 -c 'import tomllib' 2> /dev/null; then $(MAKE) --no-print-directory test-tla; \
+	@if [ "$$(uname)" = Linux ]; then $(SIM); else echo "SKIPPED: the simulation needs Linux's /proc"; fi
+	@if python3 -c 'import tomllib' 2> /dev/null; then \
+	  (cd tla/tools && python3 -m unittest -q test_tlc) && python3 tla/tools/tlc.py small --skip-if-missing; \
 	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi
-
-test-tiering: seaweedfs ## Run only the tests of tiered storage, against a real S3 server (needs micromamba)
-	$(ENGINE_TESTS) --test cluster tiering::
 
 seaweedfs:
 	@scripts/install-seaweedfs.sh
-
-# The simulated disk resolves file names through /proc.
-test-sim:
-	@if [ "$$(uname)" = Linux ]; then $(SIM); else echo "SKIPPED: the simulation needs Linux"; fi
-
-test-tla:
-	cd tla/tools && python3 -m unittest -q test_tlc
-	python3 tla/tools/tlc.py small --skip-if-missing
 
 # `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need calls of their own. These
 # select the same packages and profile, and therefore check few dependencies again.
 lint: $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
 	cargo fmt --all --check
 	python3 scripts/check_words.py
-	python3 interop/conformance/page.py --check
+	python3 -m tests.conformance.page --check
 	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
 	cargo deny check licenses bans sources
 	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --all-targets -- -D warnings
 	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --test metadata --test cluster -- -D warnings
 	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --features walrus-engine/sim --lib --test sim -- -D warnings
 
-# The measurements, the power cuts and the soak test have targets of their own.
-cluster-test: ## Run the cluster scenarios, including the long ones (SECURE=1; network partitions need root)
-	WALRUS_TEST_SECURE=$(SECURE) $(SCENARIOS) --include-ignored --nocapture --test-threads=1 \
-	  --skip measurements:: --skip soak:: --skip random_power_cuts
+check: ## Run a suite with real clients, faults or packages: SUITE=damage QUICK=1. Without SUITE, list the suites
+	@$(CHECK) $(GIVEN)
 
-# The previous release gets its own target directory, for the same reason as in bench-baseline.
-test-upgrade: ## Upgrade a loaded cluster from the previous release, downgrade it, and upgrade it again
-	@git cat-file -e '$(PREVIOUS_RELEASE)^{commit}' || { echo "The previous release is not in this clone. Run: git fetch --unshallow"; exit 1; }
-	@git --no-pager diff --exit-code --find-renames=100% --diff-filter=MD $(PREVIOUS_RELEASE) -- 'engine/*/golden/level*' || \
-	  { echo "The formats of a released feature level must not change. See CONTRIBUTING.md."; exit 1; }
-	mkdir -p $(PREVIOUS) && git archive $(PREVIOUS_RELEASE) | tar -x -C $(PREVIOUS)
-	cd $(PREVIOUS) && CARGO_TARGET_DIR=$(PREVIOUS)/target cargo build --locked -p walrus-engine --no-default-features --bin walrus
-	WALRUS_PREVIOUS_RELEASE=$(PREVIOUS)/target/debug/walrus $(ENGINE_TESTS) --test cluster -- --nocapture rolling_upgrade
-
-test-kafka-clients: build ## Run librdkafka during failovers (needs Python)
-	$(call install_python,interop)
-	for scenario in producer plain-producer group; do \
-	  $(VENV)/python interop/kafka_failover.py $$scenario --walrus $(TARGET)/release/walrus || exit 1; done
-
-test-conformance: ## Run the tests of Kafka and of four clients: QUICK=1, SUITE=kafka, ONLY=Fetch, CONTROL=1 (needs Python, Java, Maven, Go, C++)
-	$(if $(CONTROL),,$(PLAIN) build --bin walrus --bin walrus-cli)
-	python3 interop/conformance/run.py --walrus $(TARGET)/debug/walrus --work $(WORK) $(if $(SUITE),--suite $(SUITE)) \
-	  $(if $(QUICK),--quick) $(if $(ONLY),--only '$(value ONLY)') $(if $(AGAIN),--again) $(if $(CONTROL),--control) $(if $(UPDATE),--update)
-
-damage: ## Damage every kind of file and object in every way and check the outcome, or QUICK=1, or ONLY=manifest (needs Linux, Python)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,scripts/damage)
-	$(VENV)/python scripts/damage --walrus $(TARGET)/debug/walrus --logs $(WORK)/logs \
-	  $(if $(QUICK),--quick) $(if $(ONLY),--only '$(ONLY)') $(if $(UPDATE_DOCS),--page docs/damage.md)
-
-test-object-stores: ## Run tiered storage against MinIO, Garage and rclone (needs Linux, Python, micromamba)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,scripts/damage)
-	micromamba create -q -y -p $(WORK)/servers -c conda-forge minio-server=2025.01.20.14.49.07 garage=2.2.0 rclone=1.73.3
-	$(VENV)/python scripts/damage/servers.py --walrus $(TARGET)/debug/walrus --programs $(WORK)/servers/bin
-
-test-leader-changes: build ## Run three Kafka clients through handovers, and time the Java producer (needs Python, Java, Maven, Go)
-	$(call install_python,interop)
-	$(call install_jars,interop/pom.xml,jars)
-	$(VENV)/python interop/leader_changes/run.py --walrus $(TARGET)/release/walrus --jars $(WORK)/jars
-
-test-queues: ## Run three share consumers through handovers and failovers (needs Python, Java, Maven, Go)
-	$(PLAIN) build --bin walrus
-	$(call install_python,interop)
-	$(call install_jars,interop/pom.xml,jars)
-	$(VENV)/python interop/queues/run.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
-
-test-ends: ## Run seven Kafka clients to the end of mirrored, restored and compacted topics (needs Python, Java, Maven, Go)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,interop/secure_clients)
-	$(call install_jars,interop/pom.xml,jars)
-	$(VENV)/python interop/ends/run.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
-
-test-schemas: ## Decode the records of real serializers through two registries (needs Python, Java 21, Maven, Go, OpenSSL 3)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,interop/schemas)
-	go build -C interop/schemas/franz -o $(WORK)/franz
-	$(VENV)/python interop/schemas/run.py --walrus $(TARGET)/debug/walrus --downloads $(WORK) $(if $(ONLY),--only $(ONLY))
-
-test-racks: build ## Measure Java and librdkafka consumers that fetch from followers (needs Python, Java, Maven)
-	$(call install_python,interop)
-	$(call install_jars,interop/pom.xml,jars)
-	$(VENV)/python interop/racks/run.py --walrus $(TARGET)/release/walrus --jars $(WORK)/jars
-
-test-secure-clients: ## Run four Kafka clients and Kafka's tools against a secure cluster (needs Python, Java, Maven, OpenSSL 3)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,interop/secure_clients)
-	$(call install_jars,interop/pom.xml,jars)
-	$(VENV)/python interop/secure_clients/run.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
-	$(VENV)/python interop/secure_clients/turn_on.py --walrus $(TARGET)/debug/walrus --jars $(WORK)/jars
-
-test-oauth: ## Log in with tokens from Keycloak and Kubernetes (needs Python, Java, Maven, Go, OpenSSL, micromamba)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,interop/secure_clients)
-	$(call install_jars,interop/pom.xml,jars)
-	go build -C interop/oauth/franz -o $(WORK)/franz
-	$(VENV)/python interop/oauth/run.py --walrus $(TARGET)/debug/walrus --downloads $(WORK)
-
-test-exactly-once: ## Run Streams, Connect and Flink while nodes are killed, or ONLY=flink (needs Python, Java, Maven)
-	$(PLAIN) build --bin walrus
-	$(call install_python,interop)
-	$(VENV)/python interop/exactly_once/run.py --walrus $(TARGET)/debug/walrus --work $(WORK) $(if $(ONLY),--only $(ONLY))
-
-test-migration: ## Mirror topics and groups from a real Kafka, with faults (needs Python, Java, Maven)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,interop)
-	$(call install_jars,drivers/kafka/pom.xml,kafka)
-	$(call install_jars,interop/exactly_once/pom.xml -P connect,mirror)
-	$(VENV)/python interop/migration/run.py --walrus $(TARGET)/debug/walrus --work $(WORK) \
-	  --kafka-jars $(WORK)/kafka --mirror-maker-jars $(WORK)/mirror $(if $(ONLY),--only $(ONLY))
-
-test-examples: export WALRUS_BIN = $(TARGET)/debug/walrus
-test-examples: ## Run the pytest, Go and JUnit examples against walrus --dev (needs Python, Go, Java and Maven)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,examples/pytest)
-	PYTHONPATH="$(CURDIR)/python" PYTEST_PLUGINS=walrus_broker.pytest_plugin \
-	  $(VENV)/pytest -q -p no:cacheprovider examples/pytest python/tests
-	cd examples/go && go test -count=1 ./...
-	cd examples/junit && mvn -q -B test
-
-# It does not depend on `dist`, so that it also runs on a machine without Rust.
-test-wheel: ## Install the wheel of `make dist`, or WHEEL=<file>, in a new environment and test it (needs Python)
-	python/test-wheel.sh $(or $(WHEEL),$(TARGET)/dist/*.whl)
-
-# The last part deploys to a Kubernetes cluster, so it runs only if one is named: KUBE_CONTEXT=kind-kind IMAGE=walrus
-test-deploy: needs-root dist ## Install and run the Debian package and the compose cluster (needs root and Docker)
-	deploy/test.sh package $(TARGET)/dist/walrus_*.deb
-	deploy/test.sh compose
-	$(if $(KUBE_CONTEXT),deploy/test.sh kubernetes $(KUBE_CONTEXT) $(or $(IMAGE),walrus) $(PACKAGED)/walrus-cli,@echo "SKIPPED: Kubernetes needs KUBE_CONTEXT")
-
-# Another version of Helm may render other white space, and the manifest would seem stale.
-HELM := $(TARGET)/helm-4.2.0
-$(HELM)/bin/helm:
-	micromamba create -q -y -p $(HELM) -c conda-forge kubernetes-helm=4.2.0
-
-KUBERNETES := $(TARGET)/kubernetes-1.34.3
-$(KUBERNETES)/bin/kube-apiserver:
-	micromamba create -q -y -p $(KUBERNETES) -c conda-forge kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd
-
-manifest: $(HELM)/bin/helm ## Generate deploy/kubernetes.yaml from the Helm chart (needs micromamba)
-	PATH="$(HELM)/bin:$$PATH" deploy/helm/check.sh --update
-
-lint-helm: $(HELM)/bin/helm ## Check the Helm chart, and that the manifest matches it (needs micromamba)
-	PATH="$(HELM)/bin:$$PATH" deploy/helm/check.sh
-
-test-helm: needs-root lint-helm seaweedfs $(KUBERNETES)/bin/kube-apiserver ## Run the Helm chart's pods as processes, or ONLY=secure (needs root, Python, kcat, micromamba)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	PATH="$(HELM)/bin:$(KUBERNETES)/bin:$$HOME/.cache/walrus/seaweedfs/bin:$$PATH" \
-	  python3 deploy/helm/test/run.py --walrus $(TARGET)/debug/walrus --work $(WORK) $(if $(ONLY),--only $(ONLY))
-
-test-kafka-image: ## Build and run the replacement for apache/kafka, or use BINARIES=<dir> (needs Docker, Java, Maven)
-	docker build -f deploy/Dockerfile -t walrus-kafka --target kafka $(if $(BINARIES),--build-context binaries=$(BINARIES)) .
-	deploy/test-kafka-image.sh walrus-kafka
-	cd examples/testcontainers && mvn -q -B test
-
-test-drivers: setup harness ## Test the benchmark drivers against real Kafka and RocksDB (TLS=1 adds the tests over TLS)
-	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-drivers --features $(DRIVER_FEATURES)
-
-test-harness: setup harness ## Test the benchmark harness
-	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-harness -p walrus-worker
-
-# Two calls would build the dependencies twice, with different features.
-test-benchmark: setup harness ## Run both of the above with one build
+# Separate calls for the drivers and the harness would build the dependencies twice, with different features.
+test-benchmark: setup harness ## Test the benchmark's harness, and its drivers against Kafka and RocksDB (TLS=1 adds TLS)
 	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-drivers -p walrus-harness -p walrus-worker --features $(DRIVER_FEATURES)
 
 ##@ Find bugs: simulation, model checking and fault injection
 
-sim: ## Simulate a three-node cluster: SEEDS=1000, or SEED=42 TRACE=1, or BUG=<name>
-	$(SIM_LONG) -- $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200) --first $(or $(FIRST),0)) $(if $(BUG),--bug $(BUG)) $(if $(TRACE),--trace)
-
-sim-liveness: ## Simulate three, five and seven nodes of which a minority stays faulty: SEEDS=1000
+# liveness: three, five and seven nodes, of which a minority stays faulty.
+# bugs: injects each known bug in turn; the simulation must find it within 1,000 seeds.
+# traces: the simulation records every step, and TLC checks that the specification allows it.
+sim: ## Simulate a cluster: SEEDS=1000, SEED=42 TRACE=1, BUG=<name>, or MODE=liveness, bugs or traces
+	$(call modes,liveness bugs traces)$(if $(MODE),$(call unused,SEED BUG TRACE))
+ifeq ($(MODE),liveness)
 	$(SIM_LONG) -- --liveness --seeds $(or $(SEEDS),200) --first $(or $(FIRST),0)
-
-sim-bugs: ## Inject each known bug in turn; the simulation must find it within 1,000 seeds
+else ifeq ($(MODE),bugs)
+	$(call unused,SEEDS FIRST)
 	$(SIM_LONG) -- --bugs
-
-# The simulation records every step, and TLC checks that the specification allows it.
-trace-check: ## Check SEEDS=20 simulation runs against the specification, starting at FIRST=0
+else ifeq ($(MODE),traces)
 	rm -rf $(TARGET)/steps && mkdir -p $(TARGET)/steps
 	$(SIM_LONG) -- --seeds $(or $(SEEDS),20) --first $(or $(FIRST),0) --steps $(TARGET)/steps
 	python3 tla/tools/tlc.py traces --steps $(TARGET)/steps
+else
+	$(SIM_LONG) -- $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200) --first $(or $(FIRST),0)) $(if $(BUG),--bug $(BUG)) $(if $(TRACE),--trace)
+endif
 
-tlc: ## Model-check all TLA+ configurations
-	python3 tla/tools/tlc.py run
-
-tlc-small: ## Model-check the small configurations (about a minute)
-	python3 tla/tools/tlc.py small
-
-tlc-deep: ## Check larger bounds with random simulation
-	python3 tla/tools/tlc.py deep
-
-tlc-mutants: ## Check that TLC detects each deliberately weakened specification
-	python3 tla/tools/tlc.py mutants
-
-# The wrapper changes the generated code without cargo's knowledge, so this build gets its own directory. It starts
-# from the workspace's lock file, so that it tests the versions that the broker uses.
-fuzz: ## Fuzz each parser for SECONDS=60, or ONLY=<target>; SAVE=1 updates the corpus (needs C++ and Python)
-	cp Cargo.lock fuzz/Cargo.lock
-	CARGO_TARGET_DIR=$(TARGET)/fuzz RUSTC_WRAPPER="$(CURDIR)/fuzz/instrument.sh" cargo build --manifest-path fuzz/Cargo.toml
-	python3 fuzz/run.py $(TARGET)/fuzz/debug/walrus-fuzz $(TARGET)/fuzz/inputs $(if $(SECONDS),--seconds $(SECONDS)) $(if $(ONLY),--only $(ONLY)) $(if $(SAVE),--save)
+# tla/README.md describes the modes.
+tlc: ## Model-check all TLA+ configurations, or MODE=small, deep or mutants
+	$(call modes,small deep mutants)
+	python3 tla/tools/tlc.py $(or $(MODE),run)
 
 mutants: ## Test the tests with random bugs in the lines changed SINCE=<revision>, for MINUTES=20 (needs cargo-mutants)
 	python3 scripts/mutants.py --since $(or $(SINCE),$(error since which revision? make mutants SINCE=main)) \
 	  --work $(TARGET)/mutants $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AGAIN),--again)
 
 # Two stacked file systems ensure that only fsynced data survives a cut. See engine/crates/faults/src/machine.rs.
-power-cuts: needs-root ## Cut the power of real clusters CUTS=20 times (SEED=1, DURABILITY=synced; needs root)
-	CUTS=$(CUTS) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
-
-power-cuts-reused: needs-root ## Cut the power CUTS=20 times while expired files are overwritten (SEED=1; needs root)
+# reused: while expired files are overwritten. trickle: while 1,200 partitions share fsyncs.
+# control: shows that the test detects a build that skips an fsync. That build loses data on purpose, so it gets its own
+# directory and cannot be mistaken for the real broker.
+power-cuts: needs-root ## Cut the power of clusters CUTS=20 times: SEED=1, DURABILITY=synced, or MODE=reused, trickle or control (needs root)
+	$(call modes,reused trickle control)$(if $(MODE),$(call unused,DURABILITY))
+ifeq ($(MODE),reused)
 	CUTS=$(CUTS) SEED=$(SEED) $(SCENARIOS) --ignored --nocapture power_cuts::random_power_cuts_of_reused_files
-
-power-cuts-trickle: needs-root ## Cut the power CUTS=20 times while 1,200 partitions share fsyncs (SEED=1; needs root)
+else ifeq ($(MODE),trickle)
 	CUTS=$(CUTS) SEED=$(SEED) $(SCENARIOS) --ignored --nocapture power_cuts::random_power_cuts_of_trickling
-
-# This build loses data on purpose, so it gets its own directory and cannot be mistaken for the real broker.
-power-cuts-control: needs-root ## Show that the power-cut test detects a build that skips an fsync (needs root)
+else ifeq ($(MODE),control)
+	$(call unused,CUTS SEED)
 	CARGO_TARGET_DIR=$(TARGET)/lying-flush cargo test -p walrus-engine --features lying-flush --test cluster -- --exact --nocapture power_cuts::a_build_that_omits_one_fsync_loses_records
-
-test-file-systems: needs-root ## Run the crash tests on ext4, XFS and Btrfs, or ONLY=xfs (needs root, xfsprogs, btrfs-progs)
-	CARGO_TARGET_DIR=$(TARGET) CUTS=$(or $(CUTS),6) SEED=$(SEED) scripts/test-file-systems.sh $(or $(ONLY),ext4 xfs btrfs)
-
-partial-failures: needs-root ## Time the clients while one node is half broken: QUICK=1, ONLY=learner, SYSTEMS=walrus,kafka (needs root, nftables, Python)
-	$(PLAIN) build --bin walrus --bin walrus-cli
-	$(call install_python,scripts/partial_failures)
-	$(if $(findstring kafka,$(SYSTEMS)),scripts/download.sh kafka)
-	$(VENV)/python scripts/partial_failures --walrus $(TARGET)/debug/walrus --work $(WORK) $(if $(SYSTEMS),--systems $(SYSTEMS)) \
-	  $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)") $(if $(JOBS),--jobs $(JOBS)) $(if $(AGAIN),--again) \
-	  $(if $(UPDATE_DOCS),--page docs/partial-failures.md)
+else
+	CUTS=$(CUTS) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
+endif
 
 soak: needs-root seaweedfs ## Inject faults into a loaded cluster for MINUTES=20 (SEED=1, DURABILITY=synced; needs root)
 	MINUTES=$(MINUTES) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture soak::random_faults_violate_no_guarantee
@@ -443,19 +273,6 @@ bench-baseline: build $(LIBRDKAFKA_CONFIG) ## Compare the broker with revision R
 	$(PLAIN) build $(WITH_LIBRDKAFKA) --profile measure -p walrus-harness --no-default-features --features kafka
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
-
-cluster-scale: WORK = $(TARGET)/scale
-cluster-scale: ## Chart the costs of up to 45 nodes and 100,000 partitions, or ONLY=nodes (needs Linux, Python, Java, Maven)
-	$(PLAIN) build --profile measure -p walrus-engine --bin walrus -p walrus-harness --bin harness --no-default-features
-	$(call install_python,scripts/cluster_scale)
-	$(if $(call chosen,kafka),-scripts/download.sh kafka)
-	$(VENV)/python scripts/cluster_scale --walrus $(TARGET)/measure/walrus --harness $(TARGET)/measure/harness \
-	  $(if $(ONLY),--only $(ONLY)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(OUT),--out $(OUT)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR))
-
-measure-tiering: WORK = $(TARGET)/tiered-costs
-measure-tiering: build seaweedfs ## Measure what tiered storage costs, or ONLY=catch-up (needs Linux, Python, kcat, micromamba)
-	$(call install_python,interop/tiered_costs)
-	$(VENV)/python interop/tiered_costs/run.py --walrus $(TARGET)/release/walrus --work $(WORK) $(if $(ONLY),--only $(ONLY))
 
 bench-micro: ## Run the engine's micro-benchmarks
 	$(PLAIN) bench -p walrus-benches

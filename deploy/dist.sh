@@ -30,7 +30,7 @@ mkdir -p "$out" "$work/out"
 name=walrus-$version-linux-$(uname -m)
 tree=$work/$name
 $here/stage.sh "$binaries" "$tree"
-python3 python/build_wheel.py "$tree" "$version" "$work/out"
+python3 deploy/python/build_wheel.py "$tree" "$version" "$work/out"
 cp -r --no-preserve=mode README.md CHANGELOG.md SECURITY.md docs "$tree/share/doc/walrus"
 install -D -m 644 -t "$tree/lib/systemd/system" $here/walrus.service
 install -D -m 644 -t "$tree/share/doc/walrus/examples" $here/walrus.toml

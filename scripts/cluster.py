@@ -19,10 +19,11 @@ import argparse
 import shlex
 import signal
 import sys
-import time
+from contextlib import suppress
 from pathlib import Path
 
-from local_cluster import HOST, POLL_S, Cluster, Node, Problem, check_running, down, start_all, wait_healthy, wait_ready
+from local_cluster import (HOST, Cluster, Node, Problem, Timeout, down, start_all, wait_for_node, wait_healthy,
+                           wait_ready, wait_until)
 
 STALE_ROWS_S = 5
 
@@ -81,15 +82,12 @@ def restart(cluster: Cluster, number: int) -> None:
     running = [other for other in cluster.nodes() if other == node or other.pid() is not None]
     if 2 * len(running) <= len(cluster.nodes()):
         print(f"node {number} runs; the cluster works again once {len(cluster.nodes()) // 2 + 1} nodes do")
-        while node.status() is None:
-            check_running(node, process)
-            time.sleep(POLL_S)
+        wait_for_node(node, "running", lambda: None if node.status() else "does not answer", {node: process})
         return
     wait_ready(node, process)
     # The table's rows come from a cache, which can still hold the state from before the node became ready.
-    deadline = time.monotonic() + STALE_ROWS_S
-    while time.monotonic() < deadline and not all(lists_as_ready(other, node) for other in running):
-        time.sleep(POLL_S)
+    with suppress(Timeout):
+        wait_until("all nodes list it", lambda: all(lists_as_ready(other, node) for other in running), STALE_ROWS_S)
     show_status(cluster)
 
 

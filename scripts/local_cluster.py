@@ -1,6 +1,7 @@
 """Starts, watches and stops a cluster of `walrus` processes on this machine.
 
-cluster.py is its command line, and describes the files and ports. The tests with real Kafka clients use it directly.
+cluster.py is its command line, and describes the files and ports. The suites in tests/ use it directly, and subclass
+`Cluster` and `Node` where they need other flags or addresses. It needs only Python 3.10's standard library.
 """
 
 import base64
@@ -13,6 +14,7 @@ import ssl
 import subprocess
 import time
 import urllib.request
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,6 +29,30 @@ class Problem(Exception):
     """An error with its remedy, shown to the user without a traceback."""
 
 
+class Timeout(Problem):
+    """`wait_until` has given up."""
+
+
+def wait_until(what: str | Callable[[], str], condition: Callable, timeout_s: float = START_TIMEOUT_S,
+               poll_s: float = POLL_S, ignoring: tuple[type[Exception], ...] = ()):
+    """Returns the first true result of `condition`, or raises Timeout.
+
+    An exception of a type in `ignoring` counts as a false result. `what` completes "waited 60 s until". It may be a
+    function, so that the message can describe the state at the time of the timeout.
+    """
+    deadline = time.monotonic() + timeout_s
+    while True:
+        last_error = ""
+        try:
+            if result := condition():
+                return result
+        except ignoring as error:
+            last_error = f": {error}"
+        if time.monotonic() > deadline:
+            raise Timeout(f"waited {timeout_s:g} s until {what() if callable(what) else what}{last_error}")
+        time.sleep(poll_s)
+
+
 @dataclass(frozen=True)
 class Node:
     """One node of the cluster: its files, ports and process."""
@@ -34,6 +60,10 @@ class Node:
     number: int
     dir: Path
     port_offset: int
+
+    @property
+    def host(self) -> str:
+        return HOST
 
     @property
     def client_port(self) -> int:
@@ -48,6 +78,10 @@ class Node:
         return 8090 + self.number + self.port_offset
 
     @property
+    def data(self) -> Path:
+        return self.dir / "data"
+
+    @property
     def log(self) -> Path:
         return self.dir / "log"
 
@@ -59,11 +93,11 @@ class Node:
 
     @property
     def admin_url(self) -> str:
-        return f"{'https' if self.security_dir else 'http'}://{HOST}:{self.admin_port}"
+        return f"{'https' if self.security_dir else 'http'}://{self.host}:{self.admin_port}"
 
     @property
     def has_data(self) -> bool:
-        return (self.dir / "data").is_dir()
+        return self.data.is_dir()
 
     def pid(self) -> int | None:
         """Returns the id of the running process, or None. Ignores a pid that another process has reused."""
@@ -71,7 +105,7 @@ class Node:
             pid = int((self.dir / "pid").read_text())
         except (FileNotFoundError, ValueError):
             return None
-        return pid if str(self.dir / "data") in command_line(pid) else None
+        return pid if str(self.data) in command_line(pid) else None
 
     def signal(self, number: int) -> None:
         """Sends a signal and waits for the process to exit."""
@@ -82,15 +116,11 @@ class Node:
         self.wait_for_exit()
 
     def wait_for_exit(self) -> None:
-        deadline = time.monotonic() + STOP_TIMEOUT_S
-        while (pid := self.pid()) is not None:
-            if time.monotonic() > deadline:
-                raise Problem(f"node {self.number} (process {pid}) did not exit within {STOP_TIMEOUT_S} s; "
-                              f"its log: {self.log}")
-            time.sleep(POLL_S)
+        wait_until(lambda: f"node {self.number} (process {self.pid()}) exits; its log: {self.log}",
+                   lambda: self.pid() is None, STOP_TIMEOUT_S)
         (self.dir / "pid").unlink(missing_ok=True)
 
-    def get(self, path: str) -> str:
+    def get(self, path: str, timeout_s: float = RESPONSE_TIMEOUT_S) -> str:
         """Returns the body of an admin page. Raises OSError on any failure, including a 503."""
         # Bypass proxies, which would resolve 127.0.0.1 to their own machine.
         handlers, headers = [urllib.request.ProxyHandler({})], {}
@@ -98,8 +128,14 @@ class Node:
             handlers.append(urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=files / "ca.pem")))
             headers["Authorization"] = "Basic " + base64.b64encode(f"admin:{admin_password(files)}".encode()).decode()
         request = urllib.request.Request(self.admin_url + path, headers=headers)
-        with urllib.request.build_opener(*handlers).open(request, timeout=RESPONSE_TIMEOUT_S) as answer:
+        with urllib.request.build_opener(*handlers).open(request, timeout=timeout_s) as answer:
             return answer.read().decode()
+
+    def is_ready(self) -> bool:
+        try:
+            return bool(self.get("/readyz"))
+        except OSError:
+            return False
 
     def status(self) -> dict | None:
         """Returns this node's view of the cluster, or None if it does not respond."""
@@ -137,9 +173,19 @@ def command_line(pid: int) -> str:
 class Cluster:
     """All nodes in one directory. The port offset is stored at bootstrap and reused."""
 
+    node_type = Node
+    # The number of nodes that form the cluster, which the later ones join. None means all.
+    founders: int | None = None
+    # If true, each node gets a session of its own, so that Ctrl-C in this terminal does not stop the cluster.
+    detaches = True
+
     def __init__(self, directory: Path, port_offset: int | None, walrus: Path):
         self.dir, self.walrus = directory.resolve(), walrus
         self.cli, self.security = walrus.with_name("walrus-cli"), self.dir / "security"
+        # The latest process that this object has started for each node.
+        self.processes: dict[Node, subprocess.Popen] = {}
+        # The nodes get these environment variables in addition to those of this process.
+        self.variables: dict[str, str] = {}
         remembered = self.dir / "port-offset"
         self.port_offset = int(remembered.read_text()) if remembered.exists() else 0
         if port_offset not in (None, self.port_offset):
@@ -193,7 +239,7 @@ class Cluster:
         }
 
     def node(self, number: int) -> Node:
-        return Node(number, self.dir / f"node{number}", self.port_offset)
+        return self.node_type(number, self.dir / f"node{number}", self.port_offset)
 
     def nodes(self) -> list[Node]:
         """Returns every node that has been started here, in order."""
@@ -202,7 +248,7 @@ class Cluster:
 
     def addresses(self) -> str:
         """Returns the client addresses of all nodes, separated by commas."""
-        return ",".join(f"{HOST}:{node.client_port}" for node in self.nodes())
+        return ",".join(f"{node.host}:{node.client_port}" for node in self.nodes())
 
     def existing(self, number: int) -> Node:
         known = [node.number for node in self.nodes()]
@@ -214,25 +260,40 @@ class Cluster:
 
     def flags(self, node: Node) -> list[str]:
         """Returns the flags for the node's data and client ports. A test may override this, and add others."""
-        return ["--data-dir", str(node.dir / "data"), "--client-host", HOST, "--client-port", str(node.client_port)]
+        return ["--data-dir", str(node.data), "--client-host", node.host, "--client-port", str(node.client_port)]
+
+    def launcher(self, node: Node) -> list[str]:
+        """Returns a command to put before the broker's, such as `nsenter`. It must replace itself with the broker."""
+        return []
+
+    def create(self, count: int) -> list[Node]:
+        """Creates the directories of the nodes 1 to `count`. `start` takes the seeds from the existing directories."""
+        nodes = [self.node(number) for number in range(1, count + 1)]
+        for node in nodes:
+            node.dir.mkdir(parents=True, exist_ok=True)
+        return nodes
 
     def start(self, node: Node) -> subprocess.Popen:
         """Starts one process."""
-        check_ports(node)
-        seeds = [f"{HOST}:{seed.peer_port}" for seed in self.nodes()]
+        # The address of a node in another network namespace cannot be probed from here.
+        if node.host == HOST:
+            check_ports(node)
+        seeds = [f"{seed.host}:{seed.peer_port}" for seed in self.nodes()[:self.founders]]
+        joins = self.founders is not None and node.number > self.founders
         node.dir.mkdir(parents=True, exist_ok=True)
         command = [
-            str(self.walrus), "--node-id", str(node.number), *self.flags(node),
-            "--raft-host", HOST, "--raft-port", str(node.peer_port),
-            "--admin-host", HOST, "--admin-port", str(node.admin_port),
-            *(["--seeds", ",".join(seeds)] if len(seeds) > 1 else []),
+            *self.launcher(node), str(self.walrus), "--node-id", str(node.number), *self.flags(node),
+            "--raft-host", node.host, "--raft-port", str(node.peer_port),
+            "--admin-host", node.host, "--admin-port", str(node.admin_port),
+            *(["--join" if joins else "--seeds", ",".join(seeds)] if joins or len(seeds) > 1 else []),
             *(["--security-dir", str(node.security_dir)] if node.security_dir else []),
         ]
         with open(node.log, "ab") as log:
-            # Use a new session, so that Ctrl-C in this terminal does not stop the cluster.
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                                       start_new_session=True, env={"NO_COLOR": "1", **os.environ})
+                                       start_new_session=self.detaches,
+                                       env={"NO_COLOR": "1", **os.environ, **self.variables})
         (node.dir / "pid").write_text(f"{process.pid}\n")
+        self.processes[node] = process
         return process
 
 
@@ -284,31 +345,33 @@ def why_unhealthy(node: Node, numbers: list[int]) -> str | None:
     return f"sees that node {unready[0]} is not ready" if unready else None
 
 
+def wait_for_node(node: Node, state: str, why_not: Callable[[], str | None],
+                  started: dict[Node, subprocess.Popen]) -> None:
+    """Waits until `why_not` returns no reason. Fails at once if one of the `started` processes exits."""
+    def has_arrived() -> bool:
+        for started_node, process in started.items():
+            check_running(started_node, process)
+        return not why_not()
+
+    wait_until(lambda: f"node {node.number} is {state} ({why_not()}). "
+                       f"The end of its log ({node.log}):\n{node.log_tail()}", has_arrived)
+
+
 def wait_healthy(cluster: Cluster, started: dict[Node, subprocess.Popen]) -> None:
     """Waits until each node sees every node as ready, and enough voters."""
     nodes = cluster.nodes()
     numbers = [node.number for node in nodes]
-    deadline = time.monotonic() + START_TIMEOUT_S
     for node in nodes:
-        while reason := why_unhealthy(node, numbers):
-            for started_node, process in started.items():
-                check_running(started_node, process)
-            if time.monotonic() > deadline:
-                raise Problem(f"after {START_TIMEOUT_S} s node {node.number} {reason}. "
-                              f"The end of its log ({node.log}):\n{node.log_tail()}")
-            time.sleep(POLL_S)
+        wait_for_node(node, "part of a healthy cluster", lambda: why_unhealthy(node, numbers), started)
 
 
 def wait_ready(node: Node, process: subprocess.Popen) -> None:
     """Waits until a node that has just been started is ready."""
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while (status := node.status()) is None or status["not_ready"]:
-        check_running(node, process)
-        if time.monotonic() > deadline:
-            reason = status["not_ready"] if status else "does not answer"
-            raise Problem(f"after {START_TIMEOUT_S} s node {node.number}: {reason}. "
-                          f"The end of its log ({node.log}):\n{node.log_tail()}")
-        time.sleep(POLL_S)
+    def why_not_ready() -> str | None:
+        status = node.status()
+        return status["not_ready"] if status else "does not answer"
+
+    wait_for_node(node, "ready", why_not_ready, {node: process})
 
 
 def start_all(cluster: Cluster, count: int, secure: bool = False) -> dict[Node, subprocess.Popen]:
@@ -323,8 +386,7 @@ def start_all(cluster: Cluster, count: int, secure: bool = False) -> dict[Node, 
     cluster.remember_ports()
     if secure or cluster.security.is_dir():
         cluster.secure(nodes)
-    for node in stopped:
-        node.dir.mkdir(parents=True, exist_ok=True)
+    cluster.create(count)
     for node in stopped:
         print(f"node {node.number}: {'starts again' if node.has_data else 'starts'}", flush=True)
         started[node] = cluster.start(node)
@@ -339,11 +401,9 @@ def down(cluster: Cluster) -> None:
     for _, pid in running:
         os.kill(pid, signal.SIGTERM)
     for node, _ in running:
-        deadline = time.monotonic() + STOP_TIMEOUT_S
-        while node.pid() is not None and time.monotonic() < deadline:
-            time.sleep(POLL_S)
-        if node.pid() is not None:
+        try:
+            node.wait_for_exit()
+        except Timeout:
             print(f"node {node.number} did not exit within {STOP_TIMEOUT_S} s and is killed")
             node.signal(signal.SIGKILL)
-        (node.dir / "pid").unlink(missing_ok=True)
         print(f"node {node.number}: stopped")

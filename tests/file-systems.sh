@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs the crash tests on each of the named file systems: test-file-systems.sh ext4 xfs btrfs
+# Runs the crash tests on each of the named file systems: file-systems.sh ext4 xfs btrfs
 # Needs root. See "File systems" in docs/correctness.md.
 set -eu
 

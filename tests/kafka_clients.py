@@ -1,26 +1,20 @@
-#!/usr/bin/env python3
 """Runs librdkafka against a three-node cluster while nodes are killed.
 
-    kafka_failover.py producer [--kills 10]    an idempotent producer writes through 1,000 rollovers and leader kills,
-                                               with no errors, losses, duplicates or reordering
-    kafka_failover.py plain-producer           the same without idempotence, so duplicates are allowed
-    kafka_failover.py group [--kills 20]       the group coordinator is killed after each commit: no committed offset
-                                               goes back, and the members keep their partitions
-
-Needs the Python package confluent-kafka, which `make test-kafka-clients` installs.
+    producer         an idempotent producer writes through 1,000 rollovers and 10 leader kills, with no errors,
+                     losses, duplicates or reordering
+    plain-producer   the same without idempotence, so duplicates are allowed
+    group            the group coordinator is killed after each of 20 commits: no committed offset goes back, and
+                     the members keep their partitions
 """
 
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
-
-sys.path.append(str(Path(__file__).resolve().parents[1] / "scripts"))
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from local_cluster import POLL_S, Cluster, Node
-from support import (LOG_LEVEL, conclude, coordinator_of, create_topic, kill_and_restart, option_parser, state_of,
-                     temporary_cluster)
+
+from scripts.local_cluster import POLL_S, Cluster, Node, wait_until
+from tests.support import (LOG_LEVEL, add_selection, conclude, coordinator_of, create_topic, kill_and_restart,
+                           option_parser, run_main, state_of, temporary_cluster)
 
 TOPIC, GROUP = "failover", "readers"
 TIMEOUT_S = 60
@@ -48,15 +42,8 @@ def read_back(address: str, last: int) -> list[tuple[int, int]]:
 
 
 def retry(request):
-    """Calls `request` until it succeeds or TIMEOUT_S expires."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        try:
-            return request()
-        except KafkaException:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(POLL_S)
+    """Returns the partitions from the first call of `request` that succeeds."""
+    return wait_until("the coordinator answers", request, TIMEOUT_S, ignoring=(KafkaException,))
 
 
 def producer(nodes: Cluster, address: str, kills: int, idempotent: bool = True) -> list[str]:
@@ -140,14 +127,16 @@ SCENARIOS = {"producer": (producer, 10), "plain-producer": (plain_producer, 10),
 
 def main() -> int:
     parser = option_parser(__doc__, port_offset=400)
-    parser.add_argument("scenario", choices=SCENARIOS)
+    add_selection(parser, "--only", SCENARIOS)
     parser.add_argument("--kills", type=int)
     options = parser.parse_args()
-    scenario, kills = SCENARIOS[options.scenario]
-    with temporary_cluster(options) as nodes:
-        problems = scenario(nodes, nodes.addresses(), options.kills or kills)
+    problems = []
+    for name in options.only:
+        scenario, kills = SCENARIOS[name]
+        with temporary_cluster(options) as nodes:
+            problems += [f"{name}: {it}" for it in scenario(nodes, nodes.addresses(), options.kills or kills)]
     return conclude(problems)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

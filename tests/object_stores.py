@@ -1,14 +1,12 @@
 """Offloads, damages, repairs and restores a topic with MinIO and Garage, and is refused by rclone.
 
-Use `make test-object-stores`. It also checks that MinIO and Garage accept the settings in docs/tiered-storage.md.
+It also checks that MinIO and Garage accept the settings in docs/tiered-storage.md.
 """
 
 import argparse
 import os
 import signal
-import socket
 import subprocess
-import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +15,10 @@ import boto3
 from botocore.config import Config
 from botocore.exceptions import ClientError
 from confluent_kafka.admin import AdminClient, NewTopic
-from nodes import HOST, TIMEOUT_S, Broken, Cluster, Reader, Writer, free_port, require, variables_of, wait_for
+
+from scripts.local_cluster import HOST, wait_until
+from tests.damage.nodes import TIMEOUT_S, Cluster, Reader, Writer, variables_of
+from tests.support import free_port, is_listening, option_parser, require, run_main
 
 RECORDS = 500
 # A segment is uploaded in several parts.
@@ -26,13 +27,13 @@ TIERED = {"remote.storage.enable": "true", "local.retention.ms": "1", "segment.b
           "segment.ms": "3600000"}
 
 
-def start_minio(programs: Path, root: Path, port: int, key: str, secret: str):
+def start_minio(root: Path, port: int, key: str, secret: str):
     variables = os.environ | {"MINIO_ROOT_USER": key, "MINIO_ROOT_PASSWORD": secret, "MINIO_BROWSER": "off"}
-    command = [programs / "minio", "server", "--address", f"{HOST}:{port}", "--certs-dir", root / "certs", root / "data"]
+    command = ["minio", "server", "--address", f"{HOST}:{port}", "--certs-dir", root / "certs", root / "data"]
     return command, variables, []
 
 
-def start_garage(programs: Path, root: Path, port: int, key: str, secret: str):
+def start_garage(root: Path, port: int, key: str, secret: str):
     (config := root / "garage.toml").write_text(f"""
         metadata_dir = "{root}/meta"
         data_dir = "{root}/data"
@@ -43,7 +44,7 @@ def start_garage(programs: Path, root: Path, port: int, key: str, secret: str):
         rpc_public_addr = "{HOST}:{rpc_port}"
         rpc_secret = "{secret}"
         s3_api = {{ s3_region = "us-east-1", api_bind_addr = "{HOST}:{port}" }}""")
-    garage = [programs / "garage", "-c", config]
+    garage = ["garage", "-c", config]
 
     def set_up() -> None:
         def run(*arguments) -> str:
@@ -57,14 +58,10 @@ def start_garage(programs: Path, root: Path, port: int, key: str, secret: str):
     return [*garage, "server"], None, [set_up]
 
 
-def start_rclone(programs: Path, root: Path, port: int, key: str, secret: str):
+def start_rclone(root: Path, port: int, key: str, secret: str):
     (root / "data").mkdir()
-    return [programs / "rclone", "serve", "s3", "--addr", f"{HOST}:{port}", "--auth-key", f"{key},{secret}", root / "data"], None, []
-
-
-def listens(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex((HOST, port)) == 0
+    command = ["rclone", "serve", "s3", "--addr", f"{HOST}:{port}", "--auth-key", f"{key},{secret}", root / "data"]
+    return command, None, []
 
 
 @contextmanager
@@ -73,17 +70,17 @@ def cluster_on(start, options: argparse.Namespace, size: int):
     with tempfile.TemporaryDirectory(prefix="walrus-s3-") as scratch:
         root, endpoint = Path(scratch), variables_of(port := free_port())
         key, secret = endpoint["AWS_ACCESS_KEY_ID"], endpoint["AWS_SECRET_ACCESS_KEY"]
-        command, variables, steps = start(options.programs, root, port, key, secret)
+        command, variables, steps = start(root, port, key, secret)
         server = subprocess.Popen(command, env=variables, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        cluster = Cluster(options.walrus.resolve(), root / "cluster", size, endpoint)
+        cluster = Cluster(options.walrus, root / "cluster", size, endpoint)
         try:
-            wait_for("the server listens", lambda: listens(port))
+            wait_until("the server listens", lambda: is_listening(port))
             for step in steps:
                 step()
             store = boto3.client("s3", endpoint["AWS_REGION"], endpoint_url=endpoint["AWS_ENDPOINT_URL"],
                                  aws_access_key_id=key, aws_secret_access_key=secret, config=Config(proxies={}))
             store.create_bucket(Bucket="bucket")
-            cluster.start()
+            cluster.start_ready()
             yield cluster, store
         finally:
             cluster.stop()
@@ -94,7 +91,8 @@ def cluster_on(start, options: argparse.Namespace, size: int):
 def create(cluster: Cluster, topic: str):
     """Returns the error, if any."""
     admin = AdminClient(cluster.config())
-    [created] = admin.create_topics([NewTopic(topic, 1, len(cluster.nodes), config=TIERED)], request_timeout=TIMEOUT_S).values()
+    [created] = admin.create_topics([NewTopic(topic, 1, len(cluster.nodes()), config=TIERED)],
+                                    request_timeout=TIMEOUT_S).values()
     return created.exception()
 
 
@@ -104,7 +102,7 @@ def keys(store, suffix: str) -> list[str]:
 
 def read_all(cluster: Cluster, last: bytes) -> dict[int, bytes]:
     with Reader(cluster, ["t"]) as reader:
-        wait_for("the topic is read", lambda: reader.has_seen({last}))
+        wait_until("the topic is read", lambda: reader.has_seen({last}))
         return reader.records["t"]
 
 
@@ -113,34 +111,34 @@ def check_damage(cluster: Cluster, store) -> None:
     values, writer = [str(index).encode().ljust(RECORD_BYTES) for index in range(RECORDS)], Writer(cluster)
     for value in values:
         writer.send("t", "", value)
-    wait_for("the records are acknowledged", writer.is_done)
+    wait_until("the records are acknowledged", writer.is_done)
     cluster.alter({"t": {"segment.ms": 100}})
-    wait_for("they are evicted", lambda: cluster.remote("t", "first_local_offset") == RECORDS)
+    wait_until("they are evicted", lambda: cluster.remote("t", "first_local_offset") == RECORDS)
     require(read_all(cluster, values[-1]) == dict(enumerate(values)), "the evicted records differ")
     require(cluster.check_bucket().returncode == 0, "an intact bucket fails the check")
 
     cluster.stop(signal.SIGTERM)
     for key in keys(store, ".manifest"):
         store.delete_object(Bucket="bucket", Key=key)
-    cluster.start()
+    cluster.start_ready()
     require(read_all(cluster, values[-1]) == dict(enumerate(values)), "records are lost with the manifest")
-    wait_for("the manifest is replaced", lambda: cluster.check_bucket().returncode == 0)
+    wait_until("the manifest is replaced", lambda: cluster.check_bucket().returncode == 0)
 
     key = max(keys(store, ".seg")[:-1], key=lambda it: store.head_object(Bucket="bucket", Key=it)["ContentLength"])
     kept = store.get_object(Bucket="bucket", Key=key, Range=f"bytes=0-{SEGMENT_BYTES // 2}")["Body"].read()
     store.put_object(Bucket="bucket", Key=key, Body=kept)
     require((done := cluster.check_bucket()).returncode == 1, f"the check misses a truncated object: {done}")
-    require(cluster.cli("topic", "repair", "t", "--accept-loss").returncode == 0, "the loss cannot be accepted")
+    require(cluster.run_cli("topic", "repair", "t", "--accept-loss").returncode == 0, "the loss cannot be accepted")
     [gap] = cluster.state("t")["possible_loss"]
     intact = {offset: value for offset, value in enumerate(values) if not gap["from"] <= offset < gap["next"]}
     require(values[gap["from"] - 1] in kept and values[gap["from"]] not in kept, f"{gap} is not the damage")
     require(read_all(cluster, values[-1]) == intact, "the records around the gap differ")
-    wait_for("the manifest states the gap", lambda: cluster.check_bucket().returncode == 0)
-    restored = cluster.cli("consume", "t", "--remote", cluster.url).stdout.encode().splitlines()
+    wait_until("the manifest states the gap", lambda: cluster.check_bucket().returncode == 0)
+    restored = cluster.run_cli("consume", "t", "--remote", cluster.url).stdout.encode().splitlines()
     require(restored == list(intact.values()), "the bucket returns other records")
 
-    require(cluster.cli("topic", "delete", "t").returncode == 0, "the topic cannot be deleted")
-    wait_for("its objects are deleted", lambda: not keys(store, ".seg") + keys(store, ".manifest"))
+    require(cluster.run_cli("topic", "delete", "t").returncode == 0, "the topic cannot be deleted")
+    wait_until("its objects are deleted", lambda: not keys(store, ".seg") + keys(store, ".manifest"))
 
 
 def check_advice(store, aborts_uploads: bool, has_versions: bool) -> None:
@@ -168,26 +166,19 @@ def check_refusal(cluster: Cluster) -> None:
     require("nothing could be restored" in str(error), f"a tiered topic is not refused: {error}")
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--walrus", type=Path, required=True, help="the broker, with walrus-cli beside it")
-    parser.add_argument("--programs", type=Path, required=True, help="the directory with minio, garage and rclone")
-    options = parser.parse_args()
-    try:
-        for name, start, aborts_uploads, has_versions in [("MinIO", start_minio, False, True), ("Garage", start_garage, True, False)]:
-            with cluster_on(start, options, 3) as (cluster, store):
-                # With versioning, if the server has it.
-                check_advice(store, aborts_uploads, has_versions)
-                check_damage(cluster, store)
-            print(f"{name}: ok", flush=True)
-        with cluster_on(start_rclone, options, 1) as (cluster, _):
-            check_refusal(cluster)
-        print("rclone: refused")
-    except Broken as broken:
-        print(f"FAILED: {broken}")
-        return 1
-    return 0
+def main() -> None:
+    options = option_parser(__doc__).parse_args()
+    servers = [("MinIO", start_minio, False, True), ("Garage", start_garage, True, False)]
+    for name, start, aborts_uploads, has_versions in servers:
+        with cluster_on(start, options, 3) as (cluster, store):
+            # With versioning, if the server has it.
+            check_advice(store, aborts_uploads, has_versions)
+            check_damage(cluster, store)
+        print(f"{name}: ok", flush=True)
+    with cluster_on(start_rclone, options, 1) as (cluster, _):
+        check_refusal(cluster)
+    print("rclone: refused")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

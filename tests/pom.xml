@@ -3,7 +3,7 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>walrus.test</groupId>
-  <artifactId>interop</artifactId>
+  <artifactId>clients</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
   <dependencies>

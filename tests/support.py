@@ -1,23 +1,21 @@
-"""What the tests with real clients share: their options, a cluster, questions to its nodes, and client programs.
-
-The importing script puts scripts/ on `sys.path`.
-"""
+"""What the suites share: their options, their entry point, a cluster, questions to its nodes, and client programs."""
 
 import argparse
+import itertools
 import json
 import os
 import signal
 import socket
 import struct
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from local_cluster import HOST, POLL_S, Cluster, Node, Problem, down, start_all, wait_healthy, wait_ready
+from scripts.local_cluster import (HOST, POLL_S, Cluster, Node, Problem, down, start_all, wait_healthy, wait_ready,
+                                   wait_until)
 
 CLIENTS = ["java", "librdkafka", "franz-go"]
 # These flags favour a quick start, and leave the cores to the nodes.
@@ -27,22 +25,61 @@ QUIET_JAVA = [*JAVA, "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"]
 LOG_LEVEL = 2
 
 
-def option_parser(description: str, port_offset: int, needs_jars: bool = False) -> argparse.ArgumentParser:
-    """Returns a parser with the common options, to which the caller adds its own."""
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--walrus", type=Path, default=Path("target/release/walrus"),
-                        help="the broker to run; a test that needs walrus-cli finds it in the same directory")
-    parser.add_argument("--port-offset", type=int, default=port_offset,
-                        help="added to every port, to avoid other clusters")
-    if needs_jars:
-        parser.add_argument("--jars", type=Path, required=True, help="a directory with the jars of interop/pom.xml")
+def option_parser(description: str, port_offset: int | None = None) -> argparse.ArgumentParser:
+    """Returns a parser with the options that the runner passes, to which the suite adds its own."""
+    parser = argparse.ArgumentParser("make check", description=description,
+                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--walrus", type=Path, help="the broker, with walrus-cli beside it; set by the runner")
+    parser.add_argument("--work", type=Path, required=True, help="for downloads and logs; set by the runner")
+    if port_offset is not None:
+        parser.add_argument("--port-offset", type=int, default=port_offset,
+                            help="added to every port, to avoid other clusters")
     return parser
 
 
-def clear_walrus_variables() -> None:
-    """Keeps the developer's settings from reaching the nodes and walrus-cli."""
-    for name in [name for name in os.environ if name.startswith("WALRUS_")]:
-        del os.environ[name]
+def add_selection(parser: argparse.ArgumentParser, flag: str, known: Iterable[str]) -> None:
+    """Adds an option that selects some of the `known` names, separated by commas or spaces. The default is all."""
+    known = list(known)
+
+    def names(text: str) -> list[str]:
+        chosen = text.replace(",", " ").split()
+        if not chosen or set(chosen) - set(known):
+            raise argparse.ArgumentTypeError(f"got {text!r}; choose from {', '.join(known)}")
+        return chosen
+
+    parser.add_argument(flag, type=names, default=known, help=f"some of {', '.join(known)}; default: all")
+
+
+def run_main(main: Callable[[], int | None], keeps_settings: bool = False) -> None:
+    """Runs a suite, and exits with its result. With `keeps_settings`, the user's WALRUS_* variables reach the nodes."""
+    if not keeps_settings:
+        for name in [name for name in os.environ if name.startswith("WALRUS_")]:
+            del os.environ[name]
+    # By default SIGTERM would skip the `finally` blocks, and the nodes would keep running.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    try:
+        sys.exit(main())
+    except Problem as problem:
+        sys.exit(f"FAILED: {problem}")
+    except KeyboardInterrupt:
+        sys.exit(130)
+
+
+def require(condition: object, problem: str) -> None:
+    if not condition:
+        raise Problem(problem)
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind((HOST, 0))
+        return probe.getsockname()[1]
+
+
+def is_listening(port: int, host: str = HOST) -> bool:
+    with socket.socket() as probe:
+        probe.settimeout(1)
+        return probe.connect_ex((host, port)) == 0
 
 
 @contextmanager
@@ -63,9 +100,9 @@ def conclude(problems: list[str]) -> int:
     return 1 if problems else 0
 
 
-def call(node: Node, request: str) -> str:
+def call(node: Node, request: str, timeout_s: float = 10) -> str:
     """Sends one request in the Walrus text protocol and returns the response."""
-    with socket.create_connection((HOST, node.client_port), timeout=10) as stream:
+    with socket.create_connection((HOST, node.client_port), timeout=timeout_s) as stream:
         stream.sendall(len(request).to_bytes(4, "little") + request.encode())
         with stream.makefile("rb") as replies:
             return replies.read(int.from_bytes(replies.read(4), "little")).decode()
@@ -77,32 +114,30 @@ def create_topic(cluster: Cluster, topic: str, settings: str) -> None:
         raise Problem(f"failed to create {topic}: {reply}")
 
 
+def ask_any(nodes: list[Node], what: str, ask: Callable[[Node], object]):
+    """Asks the nodes in turn, because some may be down, and returns the first true answer."""
+    turns = itertools.cycle(nodes)
+    return wait_until(what, lambda: ask(next(turns)), 120, POLL_S / len(nodes), (OSError, ValueError, struct.error))
+
+
 def state_of(nodes: list[Node], topic: str) -> dict:
     """Returns the topic's `STATE` from any running node."""
-    while True:
-        for node in nodes:
-            try:
-                return json.loads(call(node, f"STATE {topic}"))
-            except (OSError, ValueError):
-                time.sleep(POLL_S)
+    return ask_any(nodes, f"a node knows {topic}", lambda node: json.loads(call(node, f"STATE {topic}")))
 
 
 def coordinator_of(nodes: list[Node], group: str) -> int:
     """Returns the node number of the group's coordinator, using FindCoordinator v0."""
     name = group.encode()
     request = struct.pack(">hhihh", 10, 0, 1, -1, len(name)) + name
-    while True:
-        for node in nodes:
-            try:
-                with socket.create_connection((HOST, node.client_port), timeout=10) as stream:
-                    stream.sendall(struct.pack(">i", len(request)) + request)
-                    with stream.makefile("rb") as replies:
-                        _, _, error, number = struct.unpack(">iihi", replies.read(14))
-                if error == 0:
-                    return number
-            except (OSError, struct.error):
-                pass
-        time.sleep(POLL_S)
+
+    def ask(node: Node) -> int | None:
+        with socket.create_connection((HOST, node.client_port), timeout=10) as stream:
+            stream.sendall(struct.pack(">i", len(request)) + request)
+            with stream.makefile("rb") as replies:
+                _, _, error, number = struct.unpack(">iihi", replies.read(14))
+        return None if error else number
+
+    return ask_any(nodes, f"{group} has a coordinator", ask)
 
 
 def kill_and_restart(nodes: Cluster, number: int, down_s: float) -> None:
@@ -112,11 +147,10 @@ def kill_and_restart(nodes: Cluster, number: int, down_s: float) -> None:
     wait_ready(node, nodes.start(node))
 
 
-def command_of(client: str, sources: Path, jars: Path, work: Path) -> list:
-    """Returns the command that runs a client's program from `sources`. The Go program is built in `work`."""
+def command_of(client: str, sources: Path, work: Path) -> list:
+    """Returns the command that runs a client's program from `sources`. The runner has installed the rest in `work`."""
     if client == "java":
-        return [*QUIET_JAVA, "-Xmx256m", "-cp", f"{jars.resolve()}/*", sources / "JavaClient.java"]
+        return [*QUIET_JAVA, "-Xmx256m", "-cp", f"{work}/jars/*", sources / "JavaClient.java"]
     if client == "librdkafka":
         return [sys.executable, sources / "librdkafka_client.py"]
-    subprocess.run(["go", "build", "-buildvcs=false", "-o", work / "franz"], cwd=sources / "franz", check=True)
-    return [work / "franz"]
+    return [work / "go-client"]

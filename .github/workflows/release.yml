@@ -57,7 +57,7 @@ jobs:
         with:
           name: packages
           path: target/dist
-      - run: make test-wheel
+      - run: make check SUITE=wheel
 
   images:
     needs: packages

@@ -27,7 +27,7 @@ for key in version appVersion; do
 done
 
 helm lint --quiet --strict $chart $image
-for values in deploy/helm/test/*.yaml; do
+for values in tests/helm/*.yaml; do
     helm lint --quiet --strict $chart $image --values "$values"
     # `helm lint` ignores the chart's own checks.
     render --values "$values" > /dev/null

@@ -15,7 +15,7 @@ python3 -m venv "$venv"
 PATH=/nonexistent "$venv/bin/pytest" -q -p no:cacheprovider examples/pytest
 # Not checked, because it depends on the network.
 echo "From a new virtual environment to a passing test: $SECONDS s"
-"$venv/bin/pytest" -q -p no:cacheprovider python/tests
+"$venv/bin/pytest" -q -p no:cacheprovider deploy/python/tests
 
 check_size() { # check_size FILE MEGABYTES
     local bytes

@@ -1,5 +1,5 @@
 //! Tests librdkafka and the Java client against Walrus: each produces, consumes in a group, and resumes from the
-//! group's committed offsets. `make test-kafka-clients` has the long runs with leader failures.
+//! group's committed offsets. `make check SUITE=kafka-clients` has the long runs with leader failures.
 #![cfg(feature = "kafka")]
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! Both brokers over TLS. `make test-drivers TLS=1` builds what they need.
+//! Both brokers over TLS. `make test-benchmark TLS=1` builds what they need.
 #![cfg(feature = "kafka")]
 #![allow(clippy::unwrap_used)]
 

@@ -123,10 +123,10 @@ fn sigkill_to_the_harness_also_kills_its_children() {
     }
 }
 
-/// Returns the path of the broker, which `make test-harness` builds next to the harness.
+/// Returns the path of the broker, which `make test-benchmark` builds next to the harness.
 fn walrus() -> PathBuf {
     let walrus = Path::new(env!("CARGO_BIN_EXE_harness")).with_file_name("walrus");
-    assert!(walrus.exists(), "{} is missing; `make test-harness` builds it", walrus.display());
+    assert!(walrus.exists(), "{} is missing; `make test-benchmark` builds it", walrus.display());
     walrus
 }
 

@@ -11,7 +11,7 @@ type Row = HashMap<String, String>;
 #[test]
 fn synced_records_survive_and_ignored_flushes_are_detected() {
     let broker = Path::new(env!("CARGO_BIN_EXE_harness")).with_file_name("walrus");
-    assert!(broker.exists(), "{} is missing; `make test-harness` builds it", broker.display());
+    assert!(broker.exists(), "{} is missing; `make test-benchmark` builds it", broker.display());
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let out = dir.path().join("results/one");
     if walrus_faults::or_skip(walrus_faults::isolate_mounts()).is_none() {

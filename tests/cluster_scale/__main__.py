@@ -1,4 +1,4 @@
-"""Measures how the costs of a cluster grow, with real processes on this machine. Use `make cluster-scale`.
+"""Measures how the costs of a cluster grow, with real processes on this machine.
 
   nodes       idle, under load and in a failover, with more and more nodes
   partitions  the same on three nodes, with more and more idle partitions
@@ -12,7 +12,6 @@ import argparse
 import csv
 import resource
 import shutil
-import signal
 import statistics
 import subprocess
 import sys
@@ -20,23 +19,18 @@ import tempfile
 import time
 from pathlib import Path
 
-import experiments
 from confluent_kafka import KafkaException
-from systems import RACKS, Failure, Kafka, System, Walrus
+
+from scripts.local_cluster import Problem
+from tests import install
+from tests.cluster_scale import experiments
+from tests.cluster_scale.systems import RACKS, Kafka, System, Walrus
+from tests.support import add_selection, option_parser, run_main
 
 EXPERIMENTS = ["nodes", "partitions", "rack", "resize"]
 SYSTEMS = ["walrus", "kafka"]
 # The experiments without a Kafka counterpart.
 SCENARIOS = {"rack": experiments.rack_failure, "resize": experiments.resize}
-
-
-def names_from(known: list[str]):
-    def names(text: str) -> list[str]:
-        if unknown := set(text.split(",")) - set(known):
-            raise argparse.ArgumentTypeError(f"{min(unknown)!r} is unknown; choose from {','.join(known)}")
-        return text.split(",")
-
-    return names
 
 
 def sizes(text: str) -> list[int]:
@@ -46,16 +40,12 @@ def sizes(text: str) -> list[int]:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser("cluster_scale", description=__doc__,
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = option_parser(__doc__)
     add = parser.add_argument
-    add("--walrus", type=Path, required=True, help="the broker")
     add("--baseline", type=Path, help="another build of the broker, to measure beside it")
-    add("--harness", type=Path, help="the benchmark harness, which draws the charts")
-    add("--kafka", type=Path, default=max(Path.home().glob(".cache/walrus/kafka-libs-*"), default=None),
-        help="the directory of Kafka's jars (default: the one that the benchmark downloads)")
-    add("--only", type=names_from(EXPERIMENTS), default=EXPERIMENTS, help="the experiments, separated by commas")
-    add("--systems", type=names_from(SYSTEMS), default="walrus,kafka", help="default: %(default)s")
+    add("--kafka", type=Path, help="the directory of Kafka's jars (default: download those of the benchmark)")
+    add_selection(parser, "--only", EXPERIMENTS)
+    add_selection(parser, "--systems", SYSTEMS)
     add("--nodes", type=sizes, default="3,9,21,45", help="default: %(default)s")
     add("--partitions", type=sizes, default="1000,10000,100000", help="default: %(default)s")
     add("--scenario-nodes", type=sizes, default="21", help="the nodes of rack and resize (default: %(default)s)")
@@ -63,23 +53,22 @@ def parse_options() -> argparse.Namespace:
     add("--out", type=Path, default=time.strftime("results/%Y-%m-%dT%H%M%SZ-scale", time.gmtime()),
         help="where costs.csv, the charts and the logs of failed experiments go (default: a new folder in results)")
     options = parser.parse_args()
-    for path in (options.walrus, options.baseline, options.harness, options.kafka, options.bench_dir):
+    for path in (options.baseline, options.kafka, options.bench_dir):
         if path and not path.exists():
             parser.error(f"{path} does not exist")
-    if not shutil.which("ss"):
-        parser.error("the program ss is missing; install iproute2")
     return options
 
 
 def contenders(options: argparse.Namespace) -> list[tuple[str, type[System], Path]]:
-    found = [("Walrus", Walrus, options.walrus.resolve())] if "walrus" in options.systems else []
+    found = [("Walrus", Walrus, options.walrus)] if "walrus" in options.systems else []
     if options.baseline:
         found.append(("Baseline", Walrus, options.baseline.resolve()))
     if "kafka" in options.systems:
-        if options.kafka and shutil.which("java"):
-            found.append(("Kafka", Kafka, options.kafka))
+        if shutil.which("java") and (options.kafka or shutil.which("mvn")):
+            jars = options.kafka or install.jars(options.work / "kafka", "drivers/kafka/pom.xml")
+            found.append(("Kafka", Kafka, jars))
         else:
-            print("Kafka is skipped, because Java or its jars are missing; `make setup` installs Java and Maven")
+            print("Kafka is skipped, because Java or Maven is missing; `make setup` installs them")
     return found
 
 
@@ -99,7 +88,7 @@ def run(options: argparse.Namespace, experiment: str, size: int, contender: tupl
                 for measure, value in measured:
                     print(f"  {measure:<42}{value:>12,.2f}")
                     lines.append([experiment, name, size, measure, round(value, 3)])
-        except (Failure, KafkaException, OSError, statistics.StatisticsError, subprocess.CalledProcessError) as error:
+        except (Problem, KafkaException, OSError, statistics.StatisticsError, subprocess.CalledProcessError) as error:
             logs = options.out / f"{experiment}-{size}-{name.lower()}"
             shutil.copytree(directory, logs, ignore=shutil.ignore_patterns("data"), dirs_exist_ok=True)
             print(f"  FAILED: {error}. The nodes' logs are in {logs}")
@@ -110,9 +99,6 @@ def run(options: argparse.Namespace, experiment: str, size: int, contender: tupl
 def main() -> int:
     options = parse_options()
     sys.stdout.reconfigure(line_buffering=True)
-    # Exiting by an exception stops the nodes and deletes their data.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: sys.exit(130))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     sizes_of = {"nodes": options.nodes, "partitions": options.partitions}
     systems = contenders(options)
@@ -130,11 +116,13 @@ def main() -> int:
             failures += lines is None
             table.writerows(lines or [])
     print(options.out / "costs.csv")
-    if options.harness:
-        subprocess.run([options.harness, "scale-report", options.out], check=True)
+    if (harness := options.walrus.with_name("harness")).exists():
+        subprocess.run([harness, "scale-report", options.out], check=True)
+    else:
+        print(f"There are no charts, because {harness} does not exist.")
     print(f"{failures} of {len(plan)} experiments FAILED" if failures else "Every acknowledged record was read back.")
     return 1 if failures else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main, keeps_settings=True)

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from contextlib import closing
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
-from load import TOPIC, Load, create_topics, settings, wait_for_leaders
-from systems import RACKS, System, Walrus, rack_of
-from usage import TrafficMeter, cpu_seconds, disk_bytes, resident_bytes
+
+from tests.cluster_scale.load import TOPIC, Load, create_topics, settings, wait_for_leaders
+from tests.cluster_scale.systems import RACKS, System, Walrus, rack_of
+from tests.cluster_scale.usage import TrafficMeter, cpu_seconds, disk_bytes, resident_bytes
 
 Costs = Iterator[tuple[str, float]]
 
@@ -87,7 +88,7 @@ def settle(system: System) -> None:
     deadline = time.monotonic() + SETTLE_S_MAX
     cores_before, bytes_before = float("inf"), 0
     while time.monotonic() < deadline:
-        cores, stored = cores_used(system, 4), disk_bytes(system.directory / "data")
+        cores, stored = cores_used(system, 4), disk_bytes(system.data_dirs())
         if cores > 0.85 * cores_before and stored < 1.01 * bytes_before:
             return
         cores_before, bytes_before = cores, stored
@@ -103,7 +104,7 @@ def idle_costs(system: System) -> Costs:
     yield "Idle TCP segments per second, all nodes", idle.segments / WINDOW_S
     yield "Idle traffic, all nodes (kB/s)", idle.bytes / WINDOW_S / 1e3
     yield "Memory per node (MB)", resident_bytes(system.pids()) / nodes / 1e6
-    yield "Disk space per node (MB)", disk_bytes(system.directory / "data") / nodes / 1e6
+    yield "Disk space per node (MB)", disk_bytes(system.data_dirs()) / nodes / 1e6
     if isinstance(system, Walrus):
         yield "Peer traffic during a scrape (kB)", statistics.median(scrape_bytes(system) for _ in range(SCRAPES)) / 1e3
 

@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from systems import TIMEOUT_S, Failure, System
+
+from scripts.local_cluster import Problem
+from tests.cluster_scale.systems import TIMEOUT_S, System
 
 TOPIC = "load"
 # Two for each node of the largest cluster.
@@ -129,15 +131,15 @@ class Load:
 
     def _verify(self) -> None:
         if unanswered := self._producer.flush(TIMEOUT_S):
-            raise Failure(f"{unanswered} sends were never answered")
+            raise Problem(f"{unanswered} sends were never answered")
         if self._errors:
-            raise Failure(f"{len(self._errors)} sends failed, the first with: {self._errors[0]}")
+            raise Problem(f"{len(self._errors)} sends failed, the first with: {self._errors[0]}")
         stored = self._read_all()
         offsets = dict(stored)
         # librdkafka has no offset for a record whose retry was recognised as a duplicate.
         lost = sum(ack.number not in offsets or ack.offset not in (None, offsets[ack.number]) for ack in self.acks)
         if lost or len(stored) != len(self.acks):
-            raise Failure(f"of {len(self.acks)} acknowledged records, {lost} are lost or moved; "
+            raise Problem(f"of {len(self.acks)} acknowledged records, {lost} are lost or moved; "
                           f"{len(stored)} are stored")
 
     def _read_all(self) -> list[tuple[int, int]]:

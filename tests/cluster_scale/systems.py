@@ -4,27 +4,32 @@ import json
 import os
 import re
 import resource
-import socket
 import subprocess
-import time
-import urllib.request
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-HOST = "127.0.0.1"
+from scripts.local_cluster import HOST, Cluster, Node, wait_until
+from tests.support import call, is_listening, require
+
 RACKS = 3
 TIMEOUT_S = 300
-# Each node has three ports. They lie below the range from which Linux picks the ports of outgoing connections.
-CLIENT_PORTS, PEER_PORTS, ADMIN_PORTS = 23000, 24000, 25000
-
-
-class Failure(Exception):
-    """Ends one experiment. The others still run."""
+# The nodes' ports then lie below the range from which Linux picks the ports of outgoing connections.
+PORT_OFFSET = 17_000
 
 
 def rack_of(node: int) -> str:
     return f"rack-{node % RACKS}"
+
+
+class Nodes(Cluster):
+    """Names the directories and ports of either system's nodes, and starts those of Walrus."""
+
+    founders = RACKS
+    detaches = False
+
+    def flags(self, node: Node) -> list[str]:
+        return [*super().flags(node), "--rack", rack_of(node.number), "--max-partitions", "1000000"]
 
 
 class System(ABC):
@@ -33,8 +38,9 @@ class System(ABC):
     WARM_UP_S = 10
 
     def __init__(self, program: Path, directory: Path):
-        self.directory = directory
         self._program = program
+        self._cluster = Nodes(directory, PORT_OFFSET, program)
+        self._node = self._cluster.node
         self._processes: dict[int, subprocess.Popen] = {}
 
     def __enter__(self):
@@ -59,11 +65,11 @@ class System(ABC):
         return [process.pid for process in self._processes.values()]
 
     def bootstrap(self) -> str:
-        return ",".join(f"{HOST}:{CLIENT_PORTS + node}" for node in self.nodes()[:RACKS])
+        return ",".join(f"{HOST}:{self._node(node).client_port}" for node in self.nodes()[:RACKS])
 
     def ports(self) -> list[int]:
         """Returns the ports on which nodes may talk to each other. Kafka replicates through its client port."""
-        return [first + node for first in (CLIENT_PORTS, PEER_PORTS) for node in self.nodes()]
+        return [port for node in map(self._node, self.nodes()) for port in (node.client_port, node.peer_port)]
 
     def kill(self, nodes: Iterable[int]) -> None:
         processes = [self._processes.pop(node) for node in nodes]
@@ -74,39 +80,23 @@ class System(ABC):
 
     def wait_until(self, what: str, condition: Callable[[], object], pause_s: float = 0.2) -> None:
         """Polls until the condition is true. An OSError counts as false. Fails at once if a node has failed."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while time.monotonic() < deadline:
+        def holds() -> object:
             for node, process in self._processes.items():
-                if process.poll() is not None:
-                    raise Failure(f"node {node} exited with status {process.returncode}")
-            try:
-                if condition():
-                    return
-            except OSError:
-                pass
-            time.sleep(pause_s)
-        raise Failure(f"waited {TIMEOUT_S} s until {what}")
+                require(process.poll() is None, f"node {node} exited with status {process.returncode}")
+            return condition()
 
-    def _data_dir(self, node: int) -> Path:
-        return self.directory / "data" / str(node)
+        wait_until(what, holds, TIMEOUT_S, pause_s, ignoring=(OSError,))
 
-    def _spawn(self, node: int, command: list) -> None:
-        with open(self.directory / f"node{node}.log", "ab") as log:
-            self._processes[node] = subprocess.Popen(list(map(str, command)), stdout=log, stderr=log)
+    def data_dirs(self) -> list[Path]:
+        return [self._node(node).data for node in self.nodes()]
 
 
 class Walrus(System):
     """Default settings, except for the limit on partitions. `WALRUS_*` variables reach the nodes."""
 
     def start(self, nodes: int) -> None:
-        seeds = ",".join(f"{HOST}:{PEER_PORTS + node}" for node in range(1, RACKS + 1))
-        for node in range(len(self._processes) + 1, nodes + 1):
-            self._spawn(node, [
-                self._program, "--node-id", node, "--data-dir", self._data_dir(node), "--rack", rack_of(node),
-                "--client-port", CLIENT_PORTS + node, "--raft-port", PEER_PORTS + node,
-                "--admin-port", ADMIN_PORTS + node, "--seeds" if node <= RACKS else "--join", seeds,
-                "--max-partitions", 1_000_000,
-            ])
+        for node in self._cluster.create(nodes)[len(self._processes):]:
+            self._processes[node.number] = self._cluster.start(node)
         for node in self.nodes():
             self.wait_until(f"node {node} is ready", lambda: self.get(node, "/readyz"))
 
@@ -118,9 +108,7 @@ class Walrus(System):
         self.kill(nodes)
 
     def get(self, node: int, path: str) -> str:
-        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with without_proxy.open(f"http://{HOST}:{ADMIN_PORTS + node}{path}", timeout=TIMEOUT_S) as response:
-            return response.read().decode()
+        return self._node(node).get(path, TIMEOUT_S)
 
     def fsyncs(self) -> int:
         metrics = "".join(self.get(node, "/metrics") for node in self.nodes())
@@ -131,10 +119,7 @@ class Walrus(System):
         return None if reply.startswith("ERR") else {node["node_id"] for node in json.loads(reply)["nodes"]}
 
     def _call(self, request: str) -> str:
-        with socket.create_connection((HOST, CLIENT_PORTS + self.nodes()[0]), TIMEOUT_S) as stream:
-            stream.sendall(len(request).to_bytes(4, "little") + request.encode())
-            with stream.makefile("rb") as replies:
-                return replies.read(int.from_bytes(replies.read(4), "little")).decode()
+        return call(self._node(self.nodes()[0]), request, TIMEOUT_S)
 
 
 class Kafka(System):
@@ -161,29 +146,31 @@ class Kafka(System):
         controllers = range(1, 6 if nodes >= 5 else 4)
         java = ["java", f"-Xmx{self.HEAP_BYTES}", "-XX:+UseG1GC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
                 "-cp", f"{self._program}/*"]
+        self._cluster.create(nodes)
         settings = {node: self._write_settings(node, controllers) for node in range(1, nodes + 1)}
         for path in settings.values():
             subprocess.run([*java, "-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format", "--config", path,
                             "--cluster-id", "Y2x1c3Rlci1zY2FsZS0wMQ"], check=True, capture_output=True)
         for node, path in settings.items():
-            self._spawn(node, [*java, "kafka.Kafka", path])
+            with open(self._node(node).log, "ab") as log:
+                self._processes[node] = subprocess.Popen([*java, "kafka.Kafka", path], stdout=log, stderr=log)
         # A broker opens its client port once the controller has unfenced it.
         for node in self.nodes():
-            self.wait_until(f"node {node} is ready",
-                            lambda: socket.create_connection((HOST, CLIENT_PORTS + node)).close() is None)
+            self.wait_until(f"node {node} is ready", lambda: is_listening(self._node(node).client_port))
 
     def _write_settings(self, node: int, controllers: range) -> Path:
         is_controller = node in controllers
-        controller_listener = f",CONTROLLER://{HOST}:{PEER_PORTS + node}" if is_controller else ""
-        path = self.directory / f"node{node}.properties"
+        controller_listener = f",CONTROLLER://{HOST}:{self._node(node).peer_port}" if is_controller else ""
+        voters = ",".join(f"{voter}@{HOST}:{self._node(voter).peer_port}" for voter in controllers)
+        path = self._node(node).dir / "server.properties"
         path.write_text(f"""
             node.id={node}
             broker.rack={rack_of(node)}
             process.roles={"broker,controller" if is_controller else "broker"}
-            listeners=PLAINTEXT://{HOST}:{CLIENT_PORTS + node}{controller_listener}
+            listeners=PLAINTEXT://{HOST}:{self._node(node).client_port}{controller_listener}
             controller.listener.names=CONTROLLER
-            controller.quorum.voters={",".join(f"{voter}@{HOST}:{PEER_PORTS + voter}" for voter in controllers)}
-            log.dirs={self._data_dir(node)}
+            controller.quorum.voters={voters}
+            log.dirs={self._node(node).data}
             min.insync.replicas=2
             initial.broker.registration.timeout.ms={1000 * TIMEOUT_S}
         """)

@@ -22,9 +22,9 @@ def resident_bytes(pids: list[int]) -> int:
     return sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids) * os.sysconf("SC_PAGE_SIZE")
 
 
-def disk_bytes(directory: Path) -> int:
-    """Returns the allocated size of a directory. `du` still prints it if a file disappears meanwhile."""
-    return int(subprocess.run(["du", "-sB1", directory], capture_output=True, text=True).stdout.split()[0])
+def disk_bytes(directories: list[Path]) -> int:
+    """Returns the allocated size of some directories. `du` still prints the total if a file disappears meanwhile."""
+    return int(subprocess.run(["du", "-csB1", *directories], capture_output=True, text=True).stdout.split()[-2])
 
 
 class TrafficMeter:

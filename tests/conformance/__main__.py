@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs the tests of Apache Kafka and of four client libraries against Walrus; see docs/conformance.md.
 
 The exit code is 1 if a test fails or passes unexpectedly, or has no verdict. A run continues where the last one with
@@ -8,29 +7,20 @@ the same binaries stopped. The suites come from the registries of Maven, Go and 
 import argparse
 import json
 import re
-import signal
-import sys
 from collections import Counter
 from pathlib import Path
 
+from tests.conformance import expected, page
+from tests.conformance.expected import Expectation, Result
+from tests.conformance.suites import SUITES, NoVerdict, Suite
+from tests.install import digest
+from tests.support import conclude, option_parser, run_main
+
 HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
-import expected
-import page
-from expected import Expectation, Result
-from local_cluster import Problem
-from suites import SUITES, NoVerdict, Suite, digest
-from support import clear_walrus_variables, conclude
-
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--walrus", type=Path, default=Path("target/debug/walrus"),
-                        help="the broker to test; walrus-cli must be in the same directory")
-    parser.add_argument("--work", type=Path, default=Path("target/conformance"),
-                        help="where the suites are built, and leave their results and logs")
-    parser.add_argument("--suite", choices=SUITES, help="run only this suite")
+    parser = option_parser(__doc__)
+    parser.add_argument("--project", choices=SUITES, help="run only the tests of this project")
     selection = parser.add_mutually_exclusive_group()
     selection.add_argument("--only", default="", metavar="REGEX", help="run only the tests whose names contain a match")
     selection.add_argument("--quick", action="store_true", help="run a fixed selection, for about two minutes")
@@ -129,24 +119,19 @@ class Run:
 
 def main() -> int:
     options = parse_options()
-    clear_walrus_variables()
-    # Exit through the `finally` blocks, which stop the brokers.
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    work = options.work.resolve()
-    walrus = None if options.control else options.walrus.resolve()
+    work = options.work
+    walrus = None if options.control else options.walrus
     binaries = [walrus, walrus.with_name("walrus-cli")] if walrus else []
-    if absent := [str(path) for path in binaries if not path.exists()]:
-        raise Problem(f"there is no {' and no '.join(absent)}; `make test-conformance` builds the binaries")
     # A verdict also depends on the fixture, and on the flags and versions that the suites name.
     key = digest([*binaries, HERE / "suites.py", HERE / "brokers.py", *sorted((HERE / "kafka").iterdir())])
     runs = []
     for name, kind in SUITES.items():
         only = kind.quick if options.quick else options.only
-        if options.suite not in (None, name) or only is None:
+        if options.project not in (None, name) or only is None:
             continue
         run = Run(kind(work, walrus), only, work / "results" / key / name)
         # Do not install a suite merely to find that none of its tests is selected.
-        if not run.selected and not options.suite:
+        if not run.selected and not options.project:
             continue
         if not options.again:
             run.resume()
@@ -163,9 +148,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except Problem as problem:
-        sys.exit(str(problem))
-    except KeyboardInterrupt:
-        sys.exit("interrupted; the same command continues the run")
+    run_main(main)

@@ -2,14 +2,13 @@
 
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from local_cluster import HOST, POLL_S, START_TIMEOUT_S, Cluster, Node, Problem, check_ports, start_all, wait_healthy
-from support import JAVA
+from scripts.local_cluster import HOST, Cluster, Node, check_ports, start_all, wait_healthy, wait_until
+from tests.support import JAVA
 
 # Added to a node's client port for its second listener, which only the other brokers use.
 INTERNAL = 100
@@ -48,7 +47,7 @@ class SuiteCluster(Cluster):
             listeners = ["--listener", f"nodes={HOST}:{node.client_port + INTERNAL}", "--rack", str(node.number),
                          "--listener", f"clients={HOST}:{node.client_port},advertise={advertised}"]
         # With --dev, a node chooses its data directory itself.
-        data = [] if "--dev" in self.brokers.flags else ["--data-dir", str(node.dir / "data")]
+        data = [] if "--dev" in self.brokers.flags else ["--data-dir", str(node.data)]
         return [*data, *listeners, "--log", "warn", *self.brokers.flags]
 
 
@@ -91,8 +90,8 @@ def kafka_brokers(brokers: Brokers, jars: Path) -> Iterator[list[subprocess.Pope
                 processes.append(subprocess.Popen([*java, "kafka.Kafka", settings], stdout=log, stderr=log))
             cleanup.callback(stop, processes[-1])
         for node in nodes:
-            wait_until(lambda: "Kafka Server started" in node.log.read_text(),
-                       lambda: f"Kafka did not start. The end of its log:\n{node.log_tail()}")
+            wait_until(lambda: f"Kafka has started. The end of its log:\n{node.log_tail()}",
+                       lambda: "Kafka Server started" in node.log.read_text())
         yield processes
 
 
@@ -119,11 +118,3 @@ def kafka_settings(brokers: Brokers, node: Node, controller: Node) -> dict[str, 
         **({"broker.rack": node.number} if brokers.proxy_port else {}),
         **brokers.settings,
     }
-
-
-def wait_until(condition: Callable[[], bool], problem: Callable[[], str]) -> None:
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise Problem(problem())
-        time.sleep(POLL_S)

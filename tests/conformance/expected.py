@@ -21,8 +21,8 @@ OUTCOMES = {
     "passed": {"pass"},
 }
 HEADER = """\
-# The expected results of `make test-conformance`; docs/conformance.md explains the outcomes. `UPDATE=1` rewrites this
-# file without its comments. After a change by hand, run interop/conformance/page.py.
+# The expected results of `make check SUITE=conformance`; docs/conformance.md explains the outcomes. `UPDATE=1` rewrites
+# this file without its comments. After a change by hand, run `python3 -m tests.conformance.page`.
 """
 UNEXAMINED = "Not yet examined."
 

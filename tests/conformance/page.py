@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Renders the expected results as the tables in docs/conformance.md. With --check, fails if they are out of date."""
 
 import re
@@ -7,15 +6,13 @@ import textwrap
 from collections import Counter
 from pathlib import Path
 
+from tests.conformance import expected
+from tests.conformance.suites import SUITES, Kafka
+
 HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
-import expected
-from suites import SUITES, Kafka
-
 DOCS = HERE.parents[1] / "docs"
 PAGE = DOCS / "conformance.md"
-GENERATED = re.compile(r"(<!-- interop/conformance/page.py writes the (\w+)\. -->\n).*?(<!-- End of the \2\. -->)",
+GENERATED = re.compile(r"(<!-- tests/conformance/page.py writes the (\w+)\. -->\n).*?(<!-- End of the \2\. -->)",
                        re.DOTALL)
 COLUMNS = {"passed": "Passed", "design": "Different by design", "internals": "Dependent on Kafka's internals",
            "not-run": "Not run", "fault": "Open faults"}
@@ -31,7 +28,7 @@ def counts() -> list[str]:
     lines = [f"| Suite | Version | {' | '.join(COLUMNS[key] for key in shown)} |", "|---|---|" + "--:|" * len(shown)]
     for name, suite in SUITES.items():
         cells = " | ".join(f"{totals[name][key]:,}" for key in shown)
-        lines.append(f"| [{suite.title}](../interop/conformance/expected/{name}.toml) | {suite.version} | {cells} |")
+        lines.append(f"| [{suite.title}](../tests/conformance/expected/{name}.toml) | {suite.version} | {cells} |")
     kafka = Kafka(Path(), None)
     listed = {kafka.unit_of(test) for test in expected.load(kafka.name)}
     if missing := [f"`{unit}`" for unit in kafka.units() if unit not in listed]:
@@ -77,4 +74,4 @@ if __name__ == "__main__":
     elif sys.argv[1:] != ["--check"]:
         sys.exit(__doc__)
     elif render() != PAGE.read_text():
-        sys.exit("docs/conformance.md is out of date; run interop/conformance/page.py")
+        sys.exit("docs/conformance.md is out of date; run python3 -m tests.conformance.page")

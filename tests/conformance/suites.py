@@ -4,7 +4,6 @@ A suite is divided into units, each of which runs in a process of its own: a cla
 or one pass of librdkafka's test runner. So a crash or a timeout costs only the verdicts of that unit.
 """
 
-import hashlib
 import json
 import os
 import re
@@ -18,11 +17,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import expected
-from brokers import Brokers, kafka_brokers, stop, wait_until, walrus_nodes
-from expected import Result
-from local_cluster import HOST, Problem
-from support import JAVA
+from scripts.local_cluster import HOST, Problem, wait_until
+from tests import install
+from tests.conformance import expected
+from tests.conformance.brokers import Brokers, kafka_brokers, stop, walrus_nodes
+from tests.conformance.expected import Result
+from tests.install import build, digest
+from tests.support import JAVA
 
 HERE = Path(__file__).resolve().parent
 KAFKA = "4.4.0"
@@ -35,22 +36,6 @@ UNIT_TIMEOUT_S = 3600
 
 class NoVerdict(Exception):
     """A unit ended before it had judged all of its tests."""
-
-
-def build(*command: str | Path, where: Path, **more) -> str:
-    """Runs a step of an installation, and returns its standard output. Raises Problem if it fails."""
-    done = subprocess.run(command, cwd=where, text=True, capture_output=True, **more)
-    if done.returncode:
-        raise Problem(f"{' '.join(map(str, command))} failed:\n{(done.stdout + done.stderr)[-4000:]}")
-    return done.stdout
-
-
-def digest(files: list[Path]) -> str:
-    total = hashlib.sha256()
-    for path in files:
-        with open(path, "rb") as file:
-            total.update(hashlib.file_digest(file, "sha256").digest())
-    return total.hexdigest()[:16]
 
 
 @contextmanager
@@ -118,15 +103,8 @@ class Suite:
 
 def kafka_jars(work: Path, version: str) -> Path:
     """Downloads the jars of a release of Kafka and of its tests. Returns their directory."""
-    pom = HERE / "kafka/pom.xml"
-    jars = work / f"kafka-{version}-{digest([pom])}"
-    if not jars.exists():
-        print(f"downloading Kafka {version} and its tests", flush=True)
-        partial = jars.with_name(f"{jars.name}.partial")
-        build("mvn", "-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={partial}",
-              f"-Dkafka={version}", f"-Dfixtures={'test-fixtures' if version == KAFKA else 'test'}", where=work)
-        partial.rename(jars)
-    return jars
+    return install.jars(work / f"kafka-{version}", "tests/conformance/kafka/pom.xml", f"-Dkafka={version}",
+                        f"-Dfixtures={'test-fixtures' if version == KAFKA else 'test'}")
 
 
 class Kafka(Suite):
@@ -294,7 +272,7 @@ class Sarama(GoSuite):
         proxy = subprocess.Popen([self.source / "server", "-host", HOST, "-port", str(self.brokers.port(0))],
                                  stdout=subprocess.DEVNULL)
         try:
-            wait_until(populate, lambda: "failed to set up Toxiproxy; the ports 29091 to 29095 must be free")
+            wait_until("Toxiproxy has its routes; the ports 29091 to 29095 must be free", populate)
             with super().running():
                 yield
         finally:

@@ -9,7 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from confluent_kafka.admin import AdminClient, NewTopic
-from nodes import TIMEOUT_S, Cluster, Reader, Writer, require, wait_for
+
+from scripts.local_cluster import wait_until
+from tests.damage.nodes import TIMEOUT_S, Cluster, Reader, Writer
+from tests.support import require
 
 COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0"}
 TIERED = {"remote.storage.enable": "true"}
@@ -60,7 +63,7 @@ class Fixture:
 
     def __init__(self, cluster: Cluster, crashes: bool):
         self.cluster, self.crashes, self.earlier = cluster, crashes, []
-        self.pristine = cluster.root.with_name("pristine")
+        self.pristine = cluster.dir.with_name("pristine")
         self.records: dict[str, dict[int, Record]] = {topic: {} for topic in TOPICS}
         try:
             self.build()
@@ -69,15 +72,15 @@ class Fixture:
             cluster.stop(signal.SIGKILL if crashes else signal.SIGTERM)
         finally:
             cluster.stop()
-        for node in cluster.nodes:
+        for node in cluster.nodes():
             node.log.unlink()
-        copy(cluster.root, self.pristine)
+        copy(cluster.dir, self.pristine)
 
     def build(self) -> None:
         cluster = self.cluster
-        cluster.start()
+        cluster.start_ready()
         admin = AdminClient(cluster.config())
-        topics = [NewTopic(name, 1, len(cluster.nodes), config=config | {"segment.ms": str(NEVER_MS)})
+        topics = [NewTopic(name, 1, len(cluster.nodes()), config=config | {"segment.ms": str(NEVER_MS)})
                   for name, config in TOPICS.items()]
         for created in admin.create_topics(topics, request_timeout=TIMEOUT_S).values():
             created.result()
@@ -85,19 +88,20 @@ class Fixture:
             if round_number == 3:
                 # Segments 0 to 2 of `tiered` are evicted, and later ones stay on disk.
                 cluster.alter({"tiered": {"local.retention.ms": 1}})
-                wait_for("they are evicted", lambda: cluster.remote("tiered", "first_local_offset") >= self.end("tiered"))
+                wait_until("they are evicted",
+                           lambda: cluster.remote("tiered", "first_local_offset") >= self.end("tiered"))
                 cluster.alter({"tiered": {"local.retention.ms": NEVER_MS}})
                 cluster.stop(signal.SIGTERM)
-                cluster.start()
+                cluster.start_ready()
             self.write(f"{round_number}a")
-            self.earlier.append(cluster.root.with_name(f"earlier{round_number}"))
+            self.earlier.append(cluster.dir.with_name(f"earlier{round_number}"))
             # A file may be deleted meanwhile, and is then of no interest.
-            subprocess.run(["cp", "-a", "--sparse=always", cluster.root, self.earlier[-1]], stderr=subprocess.DEVNULL)
+            subprocess.run(["cp", "-a", "--sparse=always", cluster.dir, self.earlier[-1]], stderr=subprocess.DEVNULL)
             self.write(f"{round_number}b")
             if round_number < 4:
                 self.seal()
-        wait_for("compaction has finished", lambda: all(self.is_compacted(topic) for topic in ("compacted", "both")))
-        wait_for("the bucket is swept", self.is_swept)
+        wait_until("compaction has finished", lambda: all(self.is_compacted(topic) for topic in ("compacted", "both")))
+        wait_until("the bucket is swept", self.is_swept)
 
     def end(self, topic: str) -> int:
         return max(self.records[topic]) + 1
@@ -124,7 +128,8 @@ class Fixture:
         committed = send(transactional, "committed")
         transactional.producer.commit_transaction(TIMEOUT_S)
         with Reader(self.cluster, TOPICS) as reader:
-            wait_for("the markers are written", lambda: reader.has_seen({values[-1] for values in committed.values()}))
+            wait_until("the markers are written",
+                       lambda: reader.has_seen({values[-1] for values in committed.values()}))
         last = send(plain, "plain")
         for topic, records in self.records.items():
             marker = plain.offsets[last[topic][0]] - 1
@@ -135,13 +140,13 @@ class Fixture:
         cluster = self.cluster
         cluster.alter({topic: {"segment.ms": 100} for topic in TOPICS})
         for topic in TOPICS:
-            wait_for(f"{topic} is sealed", lambda: open_base(cluster, topic) >= self.end(topic))
+            wait_until(f"{topic} is sealed", lambda: open_base(cluster, topic) >= self.end(topic))
         cluster.alter({topic: {"segment.ms": NEVER_MS} for topic in TOPICS})
         for topic in ("tiered", "both"):
-            wait_for(f"{topic} is offloaded", lambda: cluster.remote(topic, "next_offset") >= self.end(topic))
+            wait_until(f"{topic} is offloaded", lambda: cluster.remote(topic, "next_offset") >= self.end(topic))
 
     def is_compacted(self, topic: str) -> bool:
-        files = self.cluster.nodes[0].dir.glob("segments/*.seg")
+        files = self.cluster.nodes()[0].data.glob("segments/*.seg")
         return not any(f"<{topic}:superseded-3b-0".encode() in read(path) for path in files)
 
     def is_swept(self) -> bool:

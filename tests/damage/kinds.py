@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from fixture import Fixture, batches, read, topic_in
+from tests.damage.fixture import Fixture, batches, read, topic_in
 
 DAMAGES = ["missing", "empty", "zeroed", "truncated", "one bit", "unreadable", "older"]
 IMMUTABLE = {"older": "It is written once."}
@@ -14,7 +14,7 @@ IMMUTABLE = {"older": "It is written once."}
 @dataclass(frozen=True)
 class Kind:
     name: str
-    # Matches the path below the first node's directory, or below the cluster's folder in the bucket.
+    # Matches the path below the first node's data directory, or below the cluster's folder in the bucket.
     pattern: str
     in_bucket: bool = False
     # A node never reads it, or can do without it, so that `walrus verify` need not report its damage.
@@ -45,7 +45,8 @@ KINDS = [
          left_out=IMMUTABLE | dict.fromkeys(DAMAGES[1:-1], "They have no contents, and are only listed.")),
     Kind("probe", "probe", in_bucket=True, is_dispensable=True, left_out=IMMUTABLE),
     Kind("writeback-0, -1", r"writeback-\d", left_out={
-        "": "They are read only after a power failure, which `make power-cuts-trickle` and the store's tests cause."}),
+        "": "They are read only after a power failure, which `make power-cuts MODE=trickle` and the "
+            "store's tests cause."}),
     Kind("*.reused", r"segments/.*\.reused", left_out={
         "": "It is a spare file, or a second name of an open segment's file."}),
     Kind("*.seg.orphan, *.seg.unreadable", r"segments/.*\.seg\.(orphan|unreadable)", left_out={
@@ -57,7 +58,7 @@ KINDS = [
 
 def relative_paths(root: Path, in_bucket: bool) -> dict[str, Path]:
     """Returns the files of the first node or of the bucket, by the name that the patterns match."""
-    [base] = (root / "bucket").iterdir() if in_bucket else [root / "node1"]
+    [base] = (root / "bucket").iterdir() if in_bucket else [root / "node1/data"]
     return {str(path.relative_to(base)): path.relative_to(root) for path in sorted(base.rglob("*")) if path.is_file()}
 
 
@@ -88,7 +89,7 @@ def older_version(path: Path, fixture: Fixture) -> bytes | None:
 
 def damage(path: Path, how: str, fixture: Fixture, rng: random.Random) -> bool:
     """Damages a file of the cluster. Returns false if that changes nothing."""
-    file, data = fixture.cluster.root / path, read(fixture.pristine / path)
+    file, data = fixture.cluster.dir / path, read(fixture.pristine / path)
     used = len(data.rstrip(b"\0 \n"))
     if how == "missing":
         file.unlink()

@@ -3,50 +3,34 @@
 import json
 import os
 import signal
-import socket
 import subprocess
-import time
-import urllib.request
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-import s3
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
-HOST = "127.0.0.1"
+from scripts import local_cluster
+from scripts.local_cluster import HOST, Node, Problem, check_ports, wait_until
+from tests.damage import s3
+from tests.support import require
+
 TIMEOUT_S = 60
 # Root could otherwise read a file without permissions.
 UNPRIVILEGED = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"] if os.geteuid() == 0 else []
 # Below the range from which the kernel chooses, so that no client takes the port of a node that is stopped.
-PORTS = count(20_000 + os.getpid() % 25 * 400)
+PORT_OFFSETS = count(14_000 + os.getpid() % 25 * 300, 4)
 
 
-class Broken(Exception):
-    """A rule is broken."""
-
-
-def require(condition, message: str) -> None:
-    if not condition:
-        raise Broken(message)
-
-
-def wait_for(what: str, condition, timeout_s: float = TIMEOUT_S):
-    deadline = time.monotonic() + timeout_s
-    while not (result := condition()):
-        require(time.monotonic() < deadline, f"timed out until {what}")
-        time.sleep(0.1)
-    return result
-
-
-def free_port() -> int:
+def free_port_offset() -> int:
+    """Returns an offset with free ports for the nodes 1 to 3, and for the S3 server, which counts as node 0."""
     while True:
-        with socket.socket() as probe:
-            try:
-                probe.bind((HOST, port := next(PORTS)))
-                return port
-            except OSError:
-                continue
+        offset = next(PORT_OFFSETS)
+        with suppress(Problem):
+            for number in range(4):
+                check_ports(Node(number, Path(), offset))
+            return offset
 
 
 def variables_of(port: int) -> dict[str, str]:
@@ -55,58 +39,43 @@ def variables_of(port: int) -> dict[str, str]:
             "AWS_ACCESS_KEY_ID": "GK" + "0" * 24, "AWS_SECRET_ACCESS_KEY": "0" * 64}
 
 
-class Node:
-    def __init__(self, number: int, root: Path):
-        self.number, self.dir, self.log = number, root / f"node{number}", root / f"node{number}.log"
-        self.client_port, self.peer_port, self.admin_port = free_port(), free_port(), free_port()
-        self.process: subprocess.Popen | None = None
-
-    def is_running(self) -> bool:
-        return self.process is not None and self.process.poll() is None
-
-    def get(self, path: str) -> str | None:
-        try:
-            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-            with opener.open(f"http://{HOST}:{self.admin_port}{path}", timeout=TIMEOUT_S) as response:
-                return response.read().decode()
-        except OSError:
-            return None
-
-
-class Cluster:
+class Cluster(local_cluster.Cluster):
     """Nodes whose directories are in `root`. Their bucket is a directory there too, which several nodes reach over S3.
 
     With the variables `endpoint`, they use that server instead.
     """
 
+    detaches = False
+
     def __init__(self, walrus: Path, root: Path, size: int, endpoint: dict | None = None):
-        self.walrus, self.root, self.bucket = walrus, root, root / "bucket"
-        self.url, self.variables = f"file://{self.bucket}", dict(os.environ)
-        if size > 1 and not endpoint:
-            s3.serve(root, (HOST, port := free_port()))
-            endpoint = variables_of(port)
-        if endpoint:
-            self.url, self.variables = "s3://bucket", self.variables | endpoint
-        self.nodes = [Node(number, root) for number in range(1, size + 1)]
-        self.addresses = ",".join(f"{HOST}:{node.client_port}" for node in self.nodes)
+        super().__init__(root, free_port_offset(), walrus)
+        self.bucket = self.dir / "bucket"
         self.bucket.mkdir(parents=True)
+        self.create(size)
+        if size > 1 and not endpoint:
+            port = self.node(0).client_port
+            s3.serve(self.dir, (HOST, port))
+            endpoint = variables_of(port)
+        self.url = "s3://bucket" if endpoint else f"file://{self.bucket}"
+        self.variables = endpoint or {}
 
-    def launch(self, node: Node) -> None:
-        seeds = ["--seeds", ",".join(f"{HOST}:{each.peer_port}" for each in self.nodes)] * (len(self.nodes) > 1)
-        command = [*UNPRIVILEGED, self.walrus, "--node-id", node.number, "--data-dir", node.dir, *seeds,
-                   "--client-port", node.client_port, "--raft-port", node.peer_port, "--raft-advertise-host", HOST,
-                   "--admin-port", node.admin_port, "--remote-storage", self.url, "--remote-delete-delay-ms", "1s",
-                   "--monitor-check-ms", "200ms", "--balance-delay-ms", "1h"]
-        with node.log.open("ab") as log:
-            node.process = subprocess.Popen([*map(str, command)], stdout=log, stderr=log, env=self.variables)
+    def flags(self, node: Node) -> list[str]:
+        return [*super().flags(node), "--remote-storage", self.url, "--remote-delete-delay-ms", "1s",
+                "--monitor-check-ms", "200ms", "--balance-delay-ms", "1h"]
 
-    def start(self) -> None:
-        for node in self.nodes:
-            self.launch(node)
-        wait_for("the nodes are ready", lambda: all(node.get("/readyz") for node in self.nodes))
+    def launcher(self, node: Node) -> list[str]:
+        return UNPRIVILEGED
+
+    def is_running(self, node: Node) -> bool:
+        return self.processes[node].poll() is None
+
+    def start_ready(self) -> None:
+        for node in self.nodes():
+            self.start(node)
+        wait_until("the nodes are ready", lambda: all(node.is_ready() for node in self.nodes()))
 
     def stop(self, how: int = signal.SIGKILL) -> None:
-        running = [node.process for node in self.nodes if node.is_running()]
+        running = [process for process in self.processes.values() if process.poll() is None]
         for process in running:
             process.send_signal(how)
         for process in running:
@@ -114,26 +83,26 @@ class Cluster:
 
     def run(self, program: Path, *arguments) -> subprocess.CompletedProcess:
         return subprocess.run([*UNPRIVILEGED, program, *map(str, arguments)], stdin=subprocess.DEVNULL, text=True,
-                              capture_output=True, timeout=3 * TIMEOUT_S, env=self.variables)
+                              capture_output=True, timeout=3 * TIMEOUT_S, env=os.environ | self.variables)
 
-    def cli(self, *arguments) -> subprocess.CompletedProcess:
-        return self.run(self.walrus.with_name("walrus-cli"), "--addr", self.addresses, *arguments)
+    def run_cli(self, *arguments) -> subprocess.CompletedProcess:
+        return self.run(self.cli, "--addr", self.addresses(), *arguments)
 
     def verify(self, node: Node) -> subprocess.CompletedProcess:
-        return self.run(self.walrus, "verify", node.dir)
+        return self.run(self.walrus, "verify", node.data)
 
     def check_bucket(self) -> subprocess.CompletedProcess:
-        return self.cli("topic", "restore", "--remote", self.url, "--check")
+        return self.run_cli("topic", "restore", "--remote", self.url, "--check")
 
     def state(self, topic: str) -> dict:
-        return json.loads(wait_for(f"{topic} has a leader", lambda: self.cli("--json", "state", topic).stdout))
+        return json.loads(wait_until(f"{topic} has a leader", lambda: self.run_cli("--json", "state", topic).stdout))
 
     def remote(self, topic: str, field: str) -> int:
         return (self.state(topic).get("remote") or {}).get(field, 0)
 
     def config(self, extra: dict | None = None) -> dict:
         quick = {"retry.backoff.ms": 50, "retry.backoff.max.ms": 200, "reconnect.backoff.max.ms": 200}
-        return {"bootstrap.servers": self.addresses, "log_level": 0, **quick, **(extra or {})}
+        return {"bootstrap.servers": self.addresses(), "log_level": 0, **quick, **(extra or {})}
 
     def alter(self, settings_by_topic: dict[str, dict]) -> None:
         def resource(topic: str, settings: dict) -> ConfigResource:
@@ -147,7 +116,7 @@ class Cluster:
                 [answer] = admin.incremental_alter_configs([resource(topic, settings)]).values()
                 return answer.exception() is None
 
-            wait_for(f"{topic} has its settings", is_applied)
+            wait_until(f"{topic} has its settings", is_applied)
 
 
 class Writer:

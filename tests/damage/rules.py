@@ -9,9 +9,11 @@ from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
-from fixture import TOPICS, Fixture, batches, copy, open_base, read
-from kinds import Kind, damage, files_of
-from nodes import Reader, Writer, require, wait_for
+from scripts.local_cluster import wait_until
+from tests.damage.fixture import TOPICS, Fixture, batches, copy, open_base, read
+from tests.damage.kinds import Kind, damage, files_of
+from tests.damage.nodes import Reader, Writer
+from tests.support import require
 
 # A request must fail for five seconds before it counts as a problem.
 BLOCKED_AFTER_S = 3
@@ -32,14 +34,14 @@ class Cell:
     def __init__(self, fixture: Fixture, kind: Kind, how: str, seed: int):
         self.fixture, self.cluster, self.kind, self.how = fixture, fixture.cluster, kind, how
         self.rng = random.Random(f"{seed} {kind.name}")
-        self.victim = self.cluster.nodes[0]
+        self.victim = self.cluster.nodes()[0]
         self.paths: list[Path] = []
         self.remedy = ""
 
     def run(self) -> Outcome | None:
-        """Returns None if there is nothing to damage. Raises `Broken` if a rule is."""
-        shutil.rmtree(self.cluster.root)
-        copy(self.fixture.pristine, self.cluster.root)
+        """Returns None if there is nothing to damage. Raises `Problem` if a rule is."""
+        shutil.rmtree(self.cluster.dir)
+        copy(self.fixture.pristine, self.cluster.dir)
         self.paths = [path for path in files_of(self.kind, self.fixture) if damage(path, self.how, self.fixture, self.rng)]
         if not self.paths:
             return None
@@ -59,7 +61,7 @@ class Cell:
         existed, intact = defaultdict(set), defaultdict(set)
         for original in self.fixture.pristine.rglob("*.seg"):
             path = original.relative_to(self.fixture.pristine)
-            now = read(original if self.how == "unreadable" else self.cluster.root / path)
+            now = read(original if self.how == "unreadable" else self.cluster.dir / path)
             for batch in batches(read(original)):
                 existed[batch.topic].update(batch.offsets)
                 if now[batch.position:batch.position + len(batch.data)] == batch.data:
@@ -82,13 +84,13 @@ class Cell:
         return (self.how == "older" or is_unchecked) and self.has_all_batches()
 
     def has_all_batches(self) -> bool:
-        return all(batch.data in read(self.cluster.root / path)
+        return all(batch.data in read(self.cluster.dir / path)
                    for path in self.paths if path.suffix == ".seg" for batch in batches(read(self.fixture.pristine / path)))
 
     def put_back(self) -> None:
         self.remedy = "put back"
         for path in self.paths:
-            file, original = self.cluster.root / path, self.fixture.pristine / path
+            file, original = self.cluster.dir / path, self.fixture.pristine / path
             if self.how != "unreadable":
                 shutil.copy2(original, file)
             elif file.exists():
@@ -97,22 +99,26 @@ class Cell:
     def start(self) -> None:
         """Starts the nodes. If the damaged one refuses, follows "Data directory" in docs/operating.md."""
         cluster, victim = self.cluster, self.victim
-        for node in cluster.nodes:
-            cluster.launch(node)
+        for node in cluster.nodes():
+            cluster.start(node)
 
         def starts() -> bool:
-            wait_for("the node serves or exits", lambda: not victim.is_running() or "ready" in victim.log.read_text())
-            return victim.is_running()
+            wait_until("the node serves or exits",
+                       lambda: not cluster.is_running(victim) or "ready" in victim.log.read_text())
+            return cluster.is_running(victim)
 
         if starts():
             return
         error = victim.log.read_text().splitlines()[-1]
-        require("panicked" not in error and any(it in error for it in (self.paths[0].name, self.paths[0].parent.name)),
+        file = cluster.dir / self.paths[0]
+        # The word "data" alone would match almost any error.
+        folder = f"{victim.dir.name}/data" if file.parent == victim.data else file.parent.name
+        require("panicked" not in error and (file.name in error or folder in error),
                 f"the node exits without naming the file: {error}")
         for remedy in self.remedies():
             remedy()
             victim.log.unlink()
-            cluster.launch(victim)
+            cluster.start(victim)
             if starts():
                 return
         require(False, f"no remedy starts the node: {victim.log.read_text()[-300:]}")
@@ -120,16 +126,16 @@ class Cell:
     def remedies(self) -> list:
         def rejoin() -> None:
             self.remedy = "rejoin"
-            shutil.rmtree(self.victim.dir / "metadata" if "metadata" in self.kind.name else self.victim.dir)
+            shutil.rmtree(self.victim.data / "metadata" if "metadata" in self.kind.name else self.victim.data)
 
         def remove_mark() -> None:
             self.remedy = "remove mark"
-            record = json.loads((file := self.victim.dir / "store.json").read_text())
+            record = json.loads((file := self.victim.data / "store.json").read_text())
             file.write_text(json.dumps({name: value for name, value in record.items() if name != "mark"}))
 
         if self.how == "unreadable":
             return [self.put_back]
-        if len(self.cluster.nodes) > 1:
+        if len(self.cluster.nodes()) > 1:
             return [rejoin]
         return [remove_mark if "remove `mark`" in self.victim.log.read_text() and "metadata" not in self.kind.name
                 and self.kind.name != "store.json" else self.put_back]
@@ -142,10 +148,10 @@ class Cell:
             if is_done():
                 return True
             if not self.remedy and time.monotonic() > started + BLOCKED_AFTER_S:
-                self.follow_runbook(self.cluster.cli("cluster", "status"))
+                self.follow_runbook(self.cluster.run_cli("cluster", "status"))
             return False
 
-        wait_for(what, is_done_or_helped)
+        wait_until(what, is_done_or_helped)
 
     def follow_runbook(self, status) -> None:
         if status.returncode == 0:
@@ -159,12 +165,14 @@ class Cell:
             token.touch()
         elif self.how == "unreadable":
             # Other replicas must make this unnecessary.
-            if (self.kind.in_bucket or len(self.cluster.nodes) == 1) and re.search("cannot|failed|unavailable", status.stdout):
+            is_only_copy = self.kind.in_bucket or len(self.cluster.nodes()) == 1
+            if is_only_copy and re.search("cannot|failed|unavailable", status.stdout):
                 self.put_back()
         elif self.kind.name == "object of an evicted segment" and "cannot read tiered/0" in status.stdout:
-            require(self.cluster.cli("topic", "repair", "tiered").returncode == 1, "`topic repair` hides the damage")
+            require(self.cluster.run_cli("topic", "repair", "tiered").returncode == 1,
+                    "`topic repair` hides the damage")
             self.remedy = "accept loss"
-            done = self.cluster.cli("topic", "repair", "tiered", "--accept-loss")
+            done = self.cluster.run_cli("topic", "repair", "tiered", "--accept-loss")
             require(done.returncode == 0, f"`topic repair --accept-loss` fails: {done.stderr}")
 
     def write_and_read(self) -> dict[str, dict[int, bytes]]:
@@ -201,7 +209,7 @@ class Cell:
                 is_reported = any(gap["from"] < needed.stop and needed.start < gap["next"] for gap in gaps)
                 require(is_reported, f"offset {offset} of {topic} is lost without a gap")
             has_gap, lost = has_gap or bool(gaps), lost + len(missing)
-        require(not has_gap or self.cluster.cli("cluster", "status").returncode, "`cluster status` hides a gap")
+        require(not has_gap or self.cluster.run_cli("cluster", "status").returncode, "`cluster status` hides a gap")
         return has_gap, lost
 
     def check_background_work(self, destroyed: dict[str, set[int]]) -> None:
@@ -214,26 +222,27 @@ class Cell:
             if self.how == "unreadable":
                 self.put_back()
             for topic in ("tiered", "both"):
-                done = cluster.cli("topic", "repair", topic)
+                done = cluster.run_cli("topic", "repair", topic)
                 require(done.returncode == 0, f"`topic repair` fails: {done.stderr}")
                 self.remedy = self.remedy or "repair" * ("replaced it" in done.stderr)
         time.sleep(SWEEPS_S if self.kind.in_bucket or "segment" in self.kind.name else 0)
         for topic in ("tiered", "both"):
             def read_bucket() -> list[str]:
-                done = cluster.cli("--json", "consume", topic, "--remote", cluster.url)
+                done = cluster.run_cli("--json", "consume", topic, "--remote", cluster.url)
                 return done.stdout.splitlines() if done.returncode in (0, 6) else []
 
-            rows = map(json.loads, wait_for(f"the bucket returns {topic}", read_bucket))
+            rows = map(json.loads, wait_until(f"the bucket returns {topic}", read_bucket))
             self.missing_from(topic, {row["offset"]: row["value"].encode() for row in rows}, destroyed[topic], "the bucket")
 
         def is_compacted() -> bool:
             with Reader(cluster, ["compacted"]) as reader:
-                wait_for("the compacted topic is read", lambda: reader.has_seen({b"<compacted:new>"}))
+                wait_until("the compacted topic is read", lambda: reader.has_seen({b"<compacted:new>"}))
                 return not any(b"superseded" in value for value in reader.records["compacted"].values())
 
         self.until("compaction goes on", lambda: open_base(cluster, "compacted") > self.new_offsets["compacted"] and is_compacted())
         cluster.alter({"plain": {"retention.ms": 1}, "tiered": {"local.retention.ms": 1, "retention.ms": 1}})
         for topic in ("plain", "tiered"):
             self.until(f"retention trims {topic}", lambda: cluster.state(topic)["first_offset"] > self.new_offsets[topic])
-        for node in cluster.nodes:
-            require(node.is_running() and "panicked" not in node.log.read_text(), f"node {node.number} has crashed")
+        for node in cluster.nodes():
+            require(cluster.is_running(node) and "panicked" not in node.log.read_text(),
+                    f"node {node.number} has crashed")

@@ -3,10 +3,10 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from kinds import DAMAGES, KINDS
-from nodes import Broken
+from scripts.local_cluster import Problem
+from tests.damage.kinds import DAMAGES, KINDS
 
-MARKER = "<!-- `make damage UPDATE_DOCS=1` writes the rest of this page. -->"
+MARKER = "<!-- `make check SUITE=damage UPDATE_DOCS=1` writes the rest of this page. -->"
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,7 @@ SETUPS = [Setup("one node, clean stop", 1, False), Setup("one node, crash", 1, T
 
 
 def describe(result) -> str:
-    if isinstance(result, Broken):
+    if isinstance(result, Problem):
         return f"BREAKS A RULE: {result}"
     if result is None:
         return "–"

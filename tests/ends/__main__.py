@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs seven Kafka clients to the end of partitions whose last offset has no record.
 
     mirrored     a promoted mirror of a topic with transactions
@@ -10,8 +9,6 @@
 With both isolation levels, a client must get each record once, reach the end offset, and then send only long polls.
 Finally it must get a new record. franz-go and Sarama do not reveal their positions, but they would not be idle before
 the end.
-
-Needs Java, Go and the Python packages of interop/secure_clients. `make test-ends` runs it.
 """
 
 import re
@@ -20,17 +17,15 @@ import sys
 import threading
 import time
 from collections import defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from scripts.local_cluster import Cluster, Node, Problem, Timeout, down, start_all, wait_healthy, wait_until
+from tests.ends import topics
+from tests.ends.topics import Topic, cli, end_of
+from tests.support import add_selection, command_of, conclude, option_parser, run_main, temporary_cluster
+
 HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
-import topics
-from local_cluster import Cluster, Node, Problem, down, start_all, wait_healthy
-from support import clear_walrus_variables, command_of, conclude, option_parser, temporary_cluster
-from topics import Topic, cli, end_of, wait_until
-
 GO_CLIENTS = ["franz-go", "sarama", "kafka-go"]
 CLIENTS = ["librdkafka", "java", *GO_CLIENTS, "kafka-python", "aiokafka"]
 WITHOUT_POSITION = ["franz-go", "sarama"]
@@ -85,13 +80,10 @@ def make_topics(source: Cluster, cluster: Cluster, clients: list[str]) -> dict[s
     return {client: list(own) for client, own in zip(clients, zip(*kinds))}
 
 
-def command_for(client: str, jars: Path, work: Path) -> list:
-    if client == "java":
-        return [*command_of(client, HERE, jars, work), client]
-    if client not in GO_CLIENTS:
-        return [sys.executable, HERE / "python_clients.py", client]
-    subprocess.run(["go", "build", "-buildvcs=false", "-o", work / "clients"], cwd=HERE / "go", check=True)
-    return [work / "clients", client]
+def command_for(client: str, work: Path) -> list:
+    if client == "java" or client in GO_CLIENTS:
+        return [*command_of(client, HERE, work), client]
+    return [sys.executable, HERE / "python_clients.py", client]
 
 
 def count_fetches(cluster: Cluster) -> int:
@@ -119,12 +111,17 @@ def check(cluster: Cluster, client: str, command: list, own: list[Topic]) -> lis
                     found.append(f"{topic.name}, {isolation}: its position is {position} of {ends[topic.name]}")
         return found
 
+    def wait_for_reads() -> None:
+        # After a timeout, the caller reports the differences.
+        with suppress(Timeout):
+            wait_until("the consumers have all records", lambda: not differences(), READ_TIMEOUT_S)
+
     starts = [f"{topic.name}:{topic.start}" for topic in own]
     with ExitStack() as stack:
         consumers = {isolation: Consumer([*command, cluster.addresses(), isolation, *starts]) for isolation in ISOLATIONS}
         for consumer in consumers.values():
             stack.callback(consumer.stop)
-        wait_until(lambda: not differences(), READ_TIMEOUT_S)
+        wait_for_reads()
         fetches = count_fetches(cluster)
         time.sleep(IDLE_S)
         rate = (count_fetches(cluster) - fetches) / IDLE_S / len(own) / len(consumers)
@@ -135,15 +132,14 @@ def check(cluster: Cluster, client: str, command: list, own: list[Topic]) -> lis
             cli(cluster, "produce", topic.name, "--key=new", "value")
             topic.records.append((ends[topic.name], b"new"))
             ends[topic.name] += 1
-        wait_until(lambda: not differences(), READ_TIMEOUT_S)
+        wait_for_reads()
         return [f"{problem} after a new record" for problem in differences()]
 
 
 def main() -> int:
-    parser = option_parser(__doc__, port_offset=13_800, needs_jars=True)
-    parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
+    parser = option_parser(__doc__, port_offset=13_800)
+    add_selection(parser, "--only", CLIENTS)
     options = parser.parse_args()
-    clear_walrus_variables()
     problems = []
     try:
         with temporary_cluster(options, QuickCluster) as cluster:
@@ -151,15 +147,15 @@ def main() -> int:
             (source.dir / "bucket").mkdir(parents=True)
             try:
                 wait_healthy(source, start_all(source, 1))
-                topics_by_client = make_topics(source, cluster, options.clients)
+                topics_by_client = make_topics(source, cluster, options.only)
             finally:
                 down(source)
             for client, own in topics_by_client.items():
-                problems += check(cluster, client, command_for(client, options.jars, cluster.dir), own)
+                problems += check(cluster, client, command_for(client, options.work), own)
     except Problem as problem:
         problems.append(str(problem))
     return conclude(problems)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -4,15 +4,14 @@ import json
 import socket
 import struct
 import subprocess
-import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from confluent_kafka import Producer
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.util import calc_crc32c
-from local_cluster import HOST, POLL_S, Cluster, Problem
-from support import LOG_LEVEL, call, state_of
+
+from scripts.local_cluster import HOST, Cluster, Problem, wait_until
+from tests.support import LOG_LEVEL, call, state_of
 
 TIMEOUT_S = 60
 # The requests with which walrus-cli writes a mirror.
@@ -29,20 +28,6 @@ class Topic:
     start: int = 0
     # The offsets and keys of the committed records from there on.
     records: list[tuple[int, bytes]] = field(default_factory=list)
-
-
-def wait_until(condition: Callable[[], object], timeout_s: float = TIMEOUT_S) -> bool:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(POLL_S)
-    return True
-
-
-def require(what: str, condition: Callable[[], object]) -> None:
-    if not wait_until(condition):
-        raise Problem(f"waited {TIMEOUT_S} s until {what}")
 
 
 def cli(cluster: Cluster, *arguments) -> str:
@@ -73,7 +58,7 @@ def with_transactions(cluster: Cluster, names: list[str], *settings: str) -> lis
                 producer.produce(topic.name, b"value", key)
         producer.flush(TIMEOUT_S)
         (producer.commit_transaction if commits else producer.abort_transaction)(TIMEOUT_S)
-    require("the last markers are written", lambda: all(end_of(cluster, name) == 16 for name in names))
+    wait_until("the last markers are written", lambda: all(end_of(cluster, name) == 16 for name in names))
     return topics
 
 
@@ -94,7 +79,7 @@ def restored_from_backup(source: Cluster, cluster: Cluster, names: list[str]) ->
 def restored_from_bucket(source: Cluster, cluster: Cluster, names: list[str]) -> list[Topic]:
     topics = with_transactions(source, names, "remote.storage.enable=true", "local.retention.ms=100")
     first_local = lambda name: state_of(source.nodes(), name).get("remote", {}).get("first_local_offset")
-    require("all records are evicted", lambda: all(first_local(name) == 16 for name in names))
+    wait_until("all records are evicted", lambda: all(first_local(name) == 16 for name in names))
     cli(cluster, "topic", "restore", *names, "--remote", f"file://{source.dir}/bucket")
     return topics
 
@@ -109,7 +94,7 @@ def compacted(_source: Cluster, cluster: Cluster, names: list[str]) -> list[Topi
         return next(partition for partition in partitions if partition["topic"] == name).get("compacted_offset")
 
     for name in names:
-        require("all records are compacted", lambda: compacted_offset(name) == 16)
+        wait_until("all records are compacted", lambda: compacted_offset(name) == 16)
         # The record that a test adds must not cause a rollover.
         cli(cluster, "topic", "alter", name, "--reset=max.compaction.lag.ms")
     return topics
@@ -135,7 +120,7 @@ def with_partial_batch(cluster: Cluster, names: list[str], start: int) -> list[T
             send(cluster, leader, APPEND_TO_MIRROR, mirror + struct.pack(">iii", 1, 0, len(batch)) + batch)
             return end_of(cluster, name) == PARTIAL_SPAN
 
-        require("the batch is stored", append)
+        wait_until("the batch is stored", append)
         send(cluster, 1, PROMOTE_MIRROR, mirror)
     return [Topic(name, start, records[start:]) for name in names]
 

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Runs exactly-once applications on three nodes while the nodes are killed. Use `make test-exactly-once`.
+"""Runs exactly-once applications on three nodes while the nodes are killed.
 
 A producer keeps writing 1, 2, 3, ... for each key, and the application writes one result for each record. Meanwhile
 each node is killed and stays down for a while, then the application is killed, then each node is killed and restarted
@@ -14,7 +13,6 @@ import random
 import re
 import shutil
 import signal
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -22,16 +20,15 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from subprocess import Popen
 
-HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
-from applications import APPLICATIONS, COMMIT_INTERVAL_MS, INPUT, OUTPUT, SEGMENT_MS, Application, Failure
 from confluent_kafka import (OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaError, KafkaException, Producer,
                              TopicPartition)
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
-from local_cluster import Cluster, Node, Problem, start_all, wait_healthy, why_unhealthy
-from support import LOG_LEVEL, option_parser
 
+from scripts.local_cluster import Cluster, Node, Problem, start_all, wait_healthy, wait_until, why_unhealthy
+from tests.exactly_once.applications import APPLICATIONS, COMMIT_INTERVAL_MS, INPUT, OUTPUT, SEGMENT_MS, Application
+from tests.support import LOG_LEVEL, add_selection, option_parser, run_main
+
+HERE = Path(__file__).resolve().parent
 PARTITIONS = 3
 KEYS = [f"key-{number}" for number in range(12)]
 # Each key gets one record per interval.
@@ -58,7 +55,7 @@ class Input:
     @staticmethod
     def on_delivery(error: KafkaError | None, _record) -> None:
         if error:
-            raise Failure(f"failed to write the input: {error}")
+            raise Problem(f"failed to write the input: {error}")
 
 
 class Output:
@@ -78,11 +75,11 @@ class Output:
                 self.ended.add(record.partition())
                 continue
             if record.error():
-                raise Failure(f"failed to read the output: {record.error()}")
+                raise Problem(f"failed to read the output: {record.error()}")
             key, value = record.key().decode(), int(record.value())
             self.counts[key] += 1
             if self.checks and value != (expected := self.expected(self.counts[key])):
-                raise Failure(f"result {self.counts[key]} of {key} is {value} instead of {expected}, "
+                raise Problem(f"result {self.counts[key]} of {key} is {value} instead of {expected}, "
                               f"at offset {record.offset()} of {OUTPUT}-{record.partition()}")
 
     def has(self, number: int) -> bool:
@@ -114,17 +111,20 @@ class Run:
 
     def wait(self, what: str, condition: Callable[[], bool]) -> None:
         """Keeps the input and the checks going until `condition` holds."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while not condition():
-            if time.monotonic() > deadline:
-                raise Failure(f"waited {TIMEOUT_S} s for {what}; "
-                              f"{self.output.counts.total()} of {self.input.last * len(KEYS)} results are committed")
+        def check_or_continue() -> bool:
+            if condition():
+                return True
             self.input.poll()
             self.output.poll()
             self.application.supervise()
             for node, process in self.processes.items():
                 if process.poll() is not None:
-                    raise Failure(f"node {node.number} exited with status {process.returncode}:\n{node.log_tail()}")
+                    raise Problem(f"node {node.number} exited with status {process.returncode}:\n{node.log_tail()}")
+            return False
+
+        # Polling the output already waits.
+        wait_until(lambda: f"it sees {what}; {self.output.counts.total()} of {self.input.last * len(KEYS)} results "
+                           "are committed", check_or_continue, TIMEOUT_S, poll_s=0)
 
     def wait_for_progress(self) -> None:
         """Waits for the results of input that has not been written yet, so that no older transaction can satisfy it."""
@@ -192,7 +192,7 @@ class Run:
                 counts[api] += int(count)
         added = counts["AddPartitionsToTxn"] + counts["AddOffsetsToTxn"]
         if added or not counts["EndTxn"]:
-            raise Failure(f"expected transaction version 2, but {counts['EndTxn']} EndTxn came with {added} adds")
+            raise Problem(f"expected transaction version 2, but {counts['EndTxn']} EndTxn came with {added} adds")
 
     def run(self) -> None:
         nodes = self.nodes.nodes()
@@ -210,7 +210,7 @@ class Run:
         self.wait("the last results", lambda: self.output.has(self.input.last))
         written, committed = self.input.last * len(KEYS), self.count_output("read_committed")
         if not written == committed == self.output.counts.total():
-            raise Failure(f"{written} records have {committed} results; "
+            raise Problem(f"{written} records have {committed} results; "
                           f"the consumer that followed them saw {self.output.counts.total()}")
         aborted = self.count_output("read_uncommitted") - committed
         say(self.application.name, f"ok: {committed} results are exact, and {aborted} aborted ones stayed hidden")
@@ -228,7 +228,7 @@ def kill(processes: list[Popen]) -> None:
 
 
 def test(name: str, directory: Path, options: argparse.Namespace) -> None:
-    nodes = Cluster(directory, options.port_offset, options.walrus.resolve())
+    nodes = Cluster(directory, options.port_offset, options.walrus)
     with ExitStack() as cleanup:
         processes = start_all(nodes, 3)
         cleanup.callback(lambda: kill(list(processes.values())))
@@ -243,24 +243,21 @@ def test(name: str, directory: Path, options: argparse.Namespace) -> None:
 
 def main() -> int:
     parser = option_parser(__doc__, port_offset=500)
-    parser.add_argument("--only", choices=APPLICATIONS, help="run one application instead of all")
-    parser.add_argument("--work", type=Path, required=True, help="where the jars and the latest logs are kept")
+    add_selection(parser, "--only", APPLICATIONS)
     options = parser.parse_args()
-    # The nodes run in sessions of their own, so they would outlive a process that is terminated without cleanup.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     # The nodes check `segment.ms` and start compaction at this interval.
     os.environ["WALRUS_MONITOR_CHECK_MS"] = "1000"
     failed = False
-    for name in [options.only] if options.only else APPLICATIONS:
-        directory = options.work.resolve() / name
+    for name in options.only:
+        directory = options.work / name
         shutil.rmtree(directory, ignore_errors=True)
         try:
             test(name, directory, options)
-        except (Failure, Problem, KafkaException) as failure:
+        except (Problem, KafkaException) as failure:
             failed = True
             say(name, f"FAILED: {failure}\nThe logs are {directory / name}.log and {directory}/node*/log.")
     return 1 if failed else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -1,4 +1,4 @@
-"""The applications of run.py. Each one reads the topic INPUT and writes one record to OUTPUT for each record.
+"""The applications of __main__.py. Each one reads the topic INPUT and writes one record to OUTPUT for each record.
 
 None of them is restarted after an error: an application that cannot ride out a killed node fails the test.
 """
@@ -10,29 +10,21 @@ import subprocess
 import urllib.request
 from pathlib import Path
 
+from scripts.local_cluster import Problem
+from tests import install
+from tests.support import JAVA
+
 HERE = Path(__file__).resolve().parent
 # MirrorMaker's connector names its copy of a topic after the source cluster.
 INPUT, OUTPUT = "numbers", "from.numbers"
-JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dorg.slf4j.simpleLogger.showDateTime=true",
-        "-Dorg.slf4j.simpleLogger.dateTimeFormat=HH:mm:ss.SSS"]
+JAVA_OPTIONS = ["-Xmx512m", "-Dorg.slf4j.simpleLogger.showDateTime=true",
+                "-Dorg.slf4j.simpleLogger.dateTimeFormat=HH:mm:ss.SSS"]
 # Short enough that kills often interrupt a commit.
 COMMIT_INTERVAL_MS = 200
 # How long a restarted application waits for its group to drop the killed member.
 SESSION_TIMEOUT_MS = 15_000
 # Segments roll over this often, so that transactions span segments and compaction has work to do.
 SEGMENT_MS = 3000
-
-
-class Failure(Exception):
-    """A failed check, shown without a traceback."""
-
-
-def build(*command: str | Path) -> None:
-    if not shutil.which(command[0]):
-        raise Failure(f"there is no {command[0]}; install Maven and a JDK, version 17 or newer")
-    done = subprocess.run(command, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-    if done.returncode:
-        raise Failure(f"{command[0]} failed:\n{done.stdout[-4000:]}")
 
 
 class Application:
@@ -60,21 +52,17 @@ class Application:
 
     def install(self) -> None:
         """Downloads the jars unless they are up to date, and compiles the main class if it is ours."""
-        pom, stamp = HERE / "pom.xml", self.jars / "pom.xml"
-        if not stamp.exists() or stamp.read_text() != pom.read_text():
-            shutil.rmtree(self.jars, ignore_errors=True)
-            build("mvn", "-q", "-B", "-f", pom, "-P", self.name, "dependency:copy-dependencies",
-                  f"-DoutputDirectory={self.jars}")
-            shutil.copy(pom, stamp)
+        install.jars(self.jars, "tests/exactly_once/pom.xml", "-P", self.name)
         if (source := HERE / f"{self.main_class}.java").exists():
-            build("javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", f"{self.jars}/*", "-d", self.dir, source)
+            install.build("javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", f"{self.jars}/*", "-d", self.dir,
+                          source)
 
     def start(self) -> None:
         properties = self.dir / f"{self.name}.properties"
         properties.write_text("".join(f"{name}={value}\n" for name, value in self.settings().items()))
         # A killed JVM does not delete its temporary files.
-        command = [*JAVA, f"-Djava.io.tmpdir={self.dir}", "-cp", f"{self.dir}:{self.jars}/*", self.main_class,
-                   properties, *self.arguments()]
+        command = [*JAVA, *JAVA_OPTIONS, f"-Djava.io.tmpdir={self.dir}", "-cp", f"{self.dir}:{self.jars}/*",
+                   self.main_class, properties, *self.arguments()]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(command, cwd=self.dir, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -85,12 +73,12 @@ class Application:
             self.process = None
 
     def supervise(self) -> None:
-        """Raises Failure if the application has failed. The caller repeats this while it waits."""
+        """Raises Problem if the application has failed. The caller repeats this while it waits."""
         if self.process and self.process.poll() is not None:
-            raise Failure(f"{self.name} exited with status {self.process.returncode}")
+            raise Problem(f"{self.name} exited with status {self.process.returncode}")
 
     def recovery(self, results: int) -> str:
-        """Describes how the application recovered from a crash after `results` results, or raises Failure."""
+        """Describes how the application recovered from a crash after `results` results, or raises Problem."""
         raise NotImplementedError
 
 
@@ -126,9 +114,9 @@ class Streams(Application):
     def recovery(self, results: int) -> str:
         restored = sum(map(int, re.findall(rb"^restored (\d+) records", self.log.read_bytes()[self.log_start:], re.M)))
         if not restored:
-            raise Failure("streams restored nothing from its changelog")
+            raise Problem("streams restored nothing from its changelog")
         if restored >= results:
-            raise Failure(f"the changelog was not compacted: streams restored {restored} records for {results} results")
+            raise Problem(f"the changelog was not compacted: streams restored {restored} records for {results} results")
         return f"restored {restored} records from the compacted changelog"
 
 
@@ -194,7 +182,7 @@ class Connect(Application):
             return  # The worker is starting or rebalancing.
         for part in status["connector"], *status["tasks"]:
             if part["state"] == "FAILED":
-                raise Failure(f"the connector or one of its tasks failed: {part['trace'].splitlines()[0]}")
+                raise Problem(f"the connector or one of its tasks failed: {part['trace'].splitlines()[0]}")
 
     def recovery(self, results: int) -> str:
         return "resumed from its config and offset topics"
@@ -222,7 +210,7 @@ class Flink(Application):
 
     def recovery(self, results: int) -> str:
         if not self.checkpoint:
-            raise Failure("flink left no checkpoint to resume from")
+            raise Problem("flink left no checkpoint to resume from")
         return f"resumed from checkpoint {self.checkpoint.name}"
 
 

@@ -1,18 +1,17 @@
-#!/usr/bin/env python3
-"""Runs the fuzz targets under libFuzzer, starting from the corpus. `make fuzz` builds the program and calls this.
+"""Runs the fuzz targets under libFuzzer, starting from the corpus. The runner has built the program.
 
 A file in `corpus/` holds one input per line, in base64: first the seeds, which are valid messages and past failures,
 then an empty line, then a minimised set of the inputs that libFuzzer has found.
 """
 
-import argparse
 import base64
 import os
 import re
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
+
+from tests.support import add_selection, option_parser, run_main
 
 CORPUS = Path(__file__).resolve().parent / "corpus"
 LIMITS = ["-max_len=4096", "-timeout=20", "-rss_limit_mb=2048"]
@@ -80,19 +79,20 @@ def fuzz(program, name, work, seconds):
 
 def main():
     names = sorted(path.stem for path in CORPUS.iterdir())
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("program", type=Path, help="the instrumented walrus-fuzz")
-    parser.add_argument("work", type=Path, help="the folder for new inputs and for those that fail")
+    parser = option_parser(__doc__)
     parser.add_argument("--seconds", type=int, default=60, help="the time per target")
-    parser.add_argument("--only", choices=names, nargs="+", default=names, help="the targets to run")
+    add_selection(parser, "--only", names)
     parser.add_argument("--save", action="store_true", help="update the corpus")
     args = parser.parse_args()
+    program = args.work / "debug/walrus-fuzz"
+    # It gets the new inputs, and those that fail.
+    inputs = args.work / "inputs"
     passed = [
-        fuzz(args.program, name, args.work, args.seconds) and (not args.save or save(args.program, name, args.work))
+        fuzz(program, name, inputs, args.seconds) and (not args.save or save(program, name, inputs))
         for name in args.only
     ]
     return 0 if all(passed) else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -1,7 +1,5 @@
-#!/usr/bin/env python3
-"""Installs the chart in the cluster of cluster.py, and uses it. Use `make test-helm`."""
+"""Installs the chart in the cluster of cluster.py, and uses it."""
 
-import argparse
 import base64
 import json
 import os
@@ -13,11 +11,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from cluster import GATEWAY, TIMEOUT_S, Cluster, Pod, eventually, request, run
+from tests.helm.cluster import GATEWAY, TIMEOUT_S, Cluster, Pod, eventually, request, run
+from tests.install import ROOT
+from tests.support import add_selection, option_parser, run_main
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
-CHART = HERE.parent / "walrus"
+CHART = ROOT / "deploy/helm/walrus"
 MONITORS = "/apis/monitoring.coreos.com/v1"
 BUCKET_KEYS = {"AWS_ACCESS_KEY_ID": "test-key", "AWS_SECRET_ACCESS_KEY": "test-secret"}
 START = time.monotonic()
@@ -275,22 +274,17 @@ TESTS = {"secure": test_secure, "open": test_open, "manifest": test_manifest}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--walrus", type=Path, required=True, help="the broker; walrus-cli must be beside it")
-    parser.add_argument("--work", type=Path, required=True, help="directory for the data and the logs; it is replaced")
-    parser.add_argument("--only", choices=TESTS)
+    parser = option_parser(__doc__)
+    add_selection(parser, "--only", TESTS)
     options = parser.parse_args()
     if os.getpid() != 1:
         # When the first process of a PID namespace exits, the kernel ends the others.
         os.execvp("unshare", ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--kill-child", sys.executable,
-                              *sys.argv])
-    binaries = options.walrus.resolve().parent
-    work = options.work.resolve()
+                              "-m", __package__, *sys.argv[1:]])
+    binaries = options.walrus.parent
+    work = options.work
     os.environ["PATH"] = f"{binaries}:{os.environ['PATH']}"
     os.environ["KUBECACHEDIR"] = str(work / "cache")
-    for tool in ("helm", "kubectl", "kube-apiserver", "etcd", "weed", "kcat", "ip", "openssl"):
-        if not shutil.which(tool):
-            sys.exit(f"This test needs {tool}.")
     os.umask(0o022)
     shutil.rmtree(work, ignore_errors=True)
     work.mkdir(parents=True, mode=0o700)
@@ -303,10 +297,10 @@ def main() -> None:
                    spec={"group": "monitoring.coreos.com", "scope": "Namespaced", "versions": [version],
                          "names": {"kind": "PodMonitor", "plural": "podmonitors"}})
     eventually("PodMonitors can be created", lambda: cluster.call("GET", f"{MONITORS}/podmonitors")[0] == 200)
-    for name in [options.only] if options.only else TESTS:
+    for name in options.only:
         TESTS[name](cluster)
     print("PASSED: the chart in a cluster without kubelets")
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

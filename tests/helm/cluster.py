@@ -19,7 +19,10 @@ import sys
 import threading
 import time
 import traceback
+from functools import partial
 from pathlib import Path
+
+from scripts.local_cluster import wait_until
 
 GATEWAY = "10.244.0.1"  # This namespace, as the pods see it.
 EDGE = "192.0.2.1"  # This namespace, as the outside sees it.
@@ -31,6 +34,8 @@ IMAGE_VARIABLES = {"PATH": "/image:/usr/bin:/usr/sbin:/bin:/sbin", "WALRUS_DATA_
 TIMEOUT_S = 180
 POLL_S = 0.5
 
+eventually = partial(wait_until, timeout_s=TIMEOUT_S, poll_s=POLL_S, ignoring=(AssertionError, OSError))
+
 
 def run(*command, stdin: str = "", **options) -> str:
     """Returns the command's stdout. Raises AssertionError, with its output, if it fails."""
@@ -38,19 +43,6 @@ def run(*command, stdin: str = "", **options) -> str:
                           **options)
     assert done.returncode == 0, f"{' '.join(done.args)} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
     return done.stdout
-
-
-def eventually(what: str, attempt):
-    """Returns the first true result of `attempt`, which may also raise AssertionError or OSError until then."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        try:
-            if result := attempt():
-                return result
-        except (AssertionError, OSError) as error:
-            result = error
-        assert time.monotonic() < deadline, f"timed out waiting until {what}: {result}"
-        time.sleep(POLL_S)
 
 
 def background(task, *arguments) -> None:

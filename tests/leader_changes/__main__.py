@@ -1,31 +1,27 @@
-#!/usr/bin/env python3
 """Runs real clients against three nodes while the leaders of their partitions change.
 
-    run.py wait        measures how long the Java producer waits after a handover; fails if the median is 20 ms or more,
-                       or if a new leader rejects the retry
-    run.py java | librdkafka | franz-go
-                       a producer and its consumers go through handovers, the death of a leader that they know from a
-                       hint, and a re-created topic. The consumers start from an offset with the leader epoch of another
-                       cluster, and fail if they skip or repeat a record, reset their position, or do not commit
-    run.py version     prints the Kafka version that franz-go takes the broker for
-
-Needs Java, Go and the Python package confluent-kafka. `make test-leader-changes` runs all of them.
+    wait        measures how long the Java producer waits after a handover; fails if the median is 20 ms or more,
+                or if a new leader rejects the retry
+    java | librdkafka | franz-go
+                a producer and its consumers go through handovers, the death of a leader that they know from a
+                hint, and a re-created topic. The consumers start from an offset with the leader epoch of another
+                cluster, and fail if they skip or repeat a record, reset their position, or do not commit
+    version     prints the Kafka version that franz-go takes the broker for
 """
 
 import select
 import signal
 import statistics
 import subprocess
-import sys
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
 from confluent_kafka import Consumer, TopicPartition
-from local_cluster import Cluster, Problem, wait_healthy
-from support import CLIENTS, call, command_of, conclude, create_topic, option_parser, state_of, temporary_cluster
 
+from scripts.local_cluster import Cluster, Problem, wait_healthy
+from tests.support import (CLIENTS, add_selection, call, command_of, conclude, create_topic, option_parser, run_main,
+                           state_of, temporary_cluster)
+
+HERE = Path(__file__).resolve().parent
 SEGMENT_RECORDS = 50
 STEP_TIMEOUT_S = 90
 WAIT_MS_MAX = 20
@@ -98,19 +94,16 @@ def survive(cluster: Cluster, command: list, topic: str) -> None:
 
 
 def main() -> int:
-    parser = option_parser(__doc__, port_offset=13_400, needs_jars=True)
-    parser.add_argument("scenarios", nargs="*", metavar="scenario",
-                        help=f"one of {', '.join(SCENARIOS)}; all, if none is named")
+    parser = option_parser(__doc__, port_offset=13_400)
+    add_selection(parser, "--only", SCENARIOS)
     parser.add_argument("--handovers", type=int, default=100, help="how many `wait` measures")
     options = parser.parse_args()
-    if unknown := set(options.scenarios) - set(SCENARIOS):
-        parser.error(f"there is no scenario {', '.join(unknown)}")
     problems = []
-    for scenario in options.scenarios or SCENARIOS:
+    for scenario in options.only:
         client = {"wait": "java", "version": "franz-go"}.get(scenario, scenario)
         try:
             with temporary_cluster(options) as cluster:
-                command = command_of(client, HERE, options.jars, cluster.dir)
+                command = command_of(client, HERE, options.work)
                 if scenario == "wait":
                     measure_wait(cluster, command, options.handovers)
                 elif scenario == "version":
@@ -123,4 +116,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -1,4 +1,4 @@
-"""A producer and two consumers of one partition, driven by `run.py`. Arguments: the brokers and the topic.
+"""A producer and two consumers of one partition, driven by `__main__.py`. Arguments: the brokers and the topic.
 
 Reads commands from stdin, and prints `done` after each:
 

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Measures what tiered storage costs, with SeaweedFS as the S3 server. Use `make measure-tiering` on a quiet machine.
+"""Measures what tiered storage costs, with SeaweedFS as the S3 server. Run it on a quiet machine.
 
 The sides of a comparison take turns, and each figure is the median of its rounds. Every record is verified. The exit
 code is 1 if a measurement fails, but not if it misses its target.
@@ -9,7 +8,6 @@ import argparse
 import itertools
 import os
 import shutil
-import signal
 import statistics
 import sys
 import threading
@@ -19,14 +17,14 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import cached_property, partial
-from pathlib import Path
 
-from servers import Nodes, Store, require, wait
-from topics import ALL_REMOTE, Topic, p99_ms
+from scripts.local_cluster import wait_until
+from tests.measure_tiering.servers import Nodes, Store
+from tests.measure_tiering.topics import ALL_REMOTE, Topic, p99_ms
+from tests.support import add_selection, option_parser, require, run_main
 
 # Where offloading only prepares a measurement, the default limit would waste time. For memory it is the worst case.
 UNTHROTTLED = ("--offload-bytes-per-second=10GB", "--repair-bytes-per-second=10GB")
-WEED = Path.home() / ".cache/walrus/seaweedfs/bin/weed"
 WARM_UP_S = 1.5
 Sides = dict[str, list[float]]
 
@@ -181,8 +179,9 @@ class Measurements:
             filler = Topic(nodes, "filler", partitions=1)
             outdated = nodes.snapshot_header()
             changes = ({"retention.ms": str(ms)} for ms in itertools.count(10**9))
-            wait("there is a new snapshot", lambda: filler.alter(next(changes)) or nodes.snapshot_header() != outdated,
-                 self.options.timeout, poll_s=0)
+            wait_until("there is a new snapshot",
+                       lambda: filler.alter(next(changes)) or nodes.snapshot_header() != outdated,
+                       self.options.timeout, poll_s=0)
             name = f"{count:,} remote segments"
             topics[name] = topic
             sizes[name] = [int.from_bytes(nodes.snapshot_header()[16:], "little")]
@@ -210,8 +209,8 @@ class Measurements:
                     show({"remote": [100 * topic.evicted() / topic.count]}, "%")
                 node = nodes.node(3)
                 nodes.restart(node, wipe=True)
-                wait("all segments are repaired", lambda: nodes.metric("walrus_under_replicated_segments") == 0,
-                     self.options.timeout)
+                wait_until("all segments are repaired", lambda: nodes.metric("walrus_under_replicated_segments") == 0,
+                           self.options.timeout)
                 copied = sum(file.stat().st_size for file in (node.dir / "data").rglob("*.seg"))
                 require(is_tiered or copied >= 0.95e6 * topic.mb, f"the new node has only {copied} bytes")
                 topic.verify()
@@ -251,13 +250,9 @@ NAMES = ["producers", "catch-up", "tail", "replacement", "memory", "metadata"]
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    absolute = lambda text: Path(text).resolve()
-    parser.add_argument("--walrus", type=absolute, required=True, help="the server to run")
-    parser.add_argument("--weed", type=absolute, default=shutil.which("weed") or WEED, help="SeaweedFS")
-    parser.add_argument("--work", type=absolute, default="/var/tmp/walrus-tiered-costs",
-                        help="for the data and the latest logs")
-    parser.add_argument("--only", nargs="+", choices=NAMES, default=NAMES, help="the measurements to run")
+    parser = option_parser(__doc__)
+    parser.formatter_class = argparse.ArgumentDefaultsHelpFormatter
+    add_selection(parser, "--only", NAMES)
     parser.add_argument("--port", type=int, default=17000, help="the first of the ports; about 200 are used")
     parser.add_argument("--rounds", type=int, default=3,
                         help="repeats; three times as many restarts, half as many for memory")
@@ -270,17 +265,11 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--nice", type=int, default=19, help="the nice value of SeaweedFS, and of kcat in `tail`")
     parser.add_argument("--timeout", type=float, default=60,
                         help="seconds without progress after which a measurement fails")
-    options = parser.parse_args()
-    for program in (options.walrus, options.weed, "kcat"):
-        if not shutil.which(program):
-            parser.error(f"there is no {program}; install kcat, and run `make measure-tiering` for the others")
-    return options
+    return parser.parse_args()
 
 
 def main() -> int:
     options = parse_options()
-    # The nodes run in sessions of their own, so they would outlive a process that is terminated without cleanup.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     # The thread of a consumer must not wait 5 ms, Python's default, for that of the producer.
     sys.setswitchinterval(0.0002)
     shutil.rmtree(options.work / "run", ignore_errors=True)
@@ -304,4 +293,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main, keeps_settings=True)

@@ -8,35 +8,21 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 import urllib.parse
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, redirect_stdout, suppress
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts"))
-
 import boto3
 import botocore.config
 import botocore.exceptions
-from local_cluster import HOST, Cluster, Node, Problem, check_running, start_all, wait_healthy
+
+from scripts.local_cluster import HOST, Cluster, Node, check_running, start_all, wait_healthy, wait_until
+from tests.support import require
 
 BUCKET = "walrus"
 RANGE_BYTES = 4 << 20  # Walrus reads this much per request.
-
-
-def require(condition: object, problem: str) -> None:
-    if not condition:
-        raise Problem(problem)
-
-
-def wait(what: str, condition: Callable[[], object], timeout_s: float, poll_s: float = 0.1) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        require(time.monotonic() < deadline, f"waited {timeout_s} s until {what}")
-        time.sleep(poll_s)
 
 
 class Store:
@@ -53,7 +39,7 @@ class Store:
         data = directory / "store"
         data.mkdir()
         cleanup.callback(shutil.rmtree, data)
-        command = ["nice", "-n", str(options.nice), options.weed, "server", "-s3", f"-dir={data}", f"-ip={HOST}",
+        command = ["nice", "-n", str(options.nice), "weed", "server", "-s3", f"-dir={data}", f"-ip={HOST}",
                    f"-ip.bind={HOST}",
                    "-master.telemetry=false", "-master.volumeSizeLimitMB=1024", "-volume.max=200", "-s3.port.iceberg=0",
                    *(f"-{name}={port}" for port, name in enumerate(names, self.port))]
@@ -77,7 +63,7 @@ class Store:
                 return bool(self.s3.put_object(Bucket=BUCKET, Key="ready", Body=bytes(1 << 16)))
             return False
 
-        wait("SeaweedFS accepts writes", is_writable, options.timeout)
+        wait_until("SeaweedFS accepts writes", is_writable, options.timeout)
 
     def segments(self, prefix: str) -> dict[str, int]:
         """Returns the size of each segment object under a prefix, by its key."""
@@ -119,6 +105,7 @@ class AdjacentNode(Node):
 class Nodes(Cluster):
     """A running cluster. With `is_tiered`, its objects are under the prefix `name`. `cleanup` deletes its data."""
 
+    node_type = AdjacentNode
     ordinals = itertools.count(1)
 
     def __init__(self, options: argparse.Namespace, cleanup: ExitStack, name: str, is_tiered: bool, count: int = 1,
@@ -132,11 +119,8 @@ class Nodes(Cluster):
         super().__init__(options.work / "run" / self.name, options.port + 10 * ordinal, options.walrus)
         cleanup.callback(self.remove)
         with redirect_stdout(io.StringIO()):
-            self.processes = start_all(self, count)
+            start_all(self, count)
         wait_healthy(self, self.processes)
-
-    def node(self, number: int) -> Node:
-        return AdjacentNode(number, self.dir / f"node{number}", self.port_offset)
 
     def flags(self, node: Node) -> list[str]:
         return [*super().flags(node), *self.more_flags]
@@ -154,15 +138,13 @@ class Nodes(Cluster):
         if wipe:
             shutil.rmtree(node.dir / "data")
         started = time.monotonic()
-        self.processes[node] = self.start(node)
+        self.start(node)
 
         def is_ready() -> bool:
             check_running(node, self.processes[node])
-            with suppress(OSError):
-                return bool(node.get("/readyz"))
-            return False
+            return node.is_ready()
 
-        wait(f"node {node.number} is ready", is_ready, self.timeout_s, poll_s=0.002)
+        wait_until(f"node {node.number} is ready", is_ready, self.timeout_s, poll_s=0.002)
         return time.monotonic() - started
 
     def metric(self, name: str) -> float:

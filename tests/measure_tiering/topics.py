@@ -10,7 +10,10 @@ from contextlib import closing
 
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
-from servers import Nodes, require, wait
+
+from scripts.local_cluster import wait_until
+from tests.measure_tiering.servers import Nodes
+from tests.support import require
 
 NOISE = random.Random(1).randbytes(1 << 20)
 EARLIEST_LOCAL = -4
@@ -167,4 +170,4 @@ class Topic:
         """Waits until this many records are only in the bucket. It fails only if the nodes stop making progress."""
         while (before := self.evicted()) < records:
             what = f"more than {before} of the {self.count} records of {self.name} are evicted"
-            wait(what, lambda: self.evicted() > before, self.timeout_s)
+            wait_until(what, lambda: self.evicted() > before, self.timeout_s)

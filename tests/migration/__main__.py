@@ -1,11 +1,8 @@
-#!/usr/bin/env python3
-"""Follows docs/migration.md from a real Kafka to Walrus, with faults. Use `make test-migration`."""
+"""Follows docs/migration.md from a real Kafka to Walrus, with faults."""
 
-import argparse
 import itertools
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,11 +10,14 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from subprocess import PIPE
 
-from clients import TIMEOUT_S, Client, log, require, results, wait
-from clusters import ACLS, JAVA, ROOT, Clusters, require_failure
 from confluent_kafka import Producer, ShareConsumer, TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, ResourceType
-from local_cluster import wait_ready
+
+from scripts.local_cluster import wait_ready
+from tests.install import ROOT
+from tests.migration.clients import TIMEOUT_S, Client, log, results, wait
+from tests.migration.clusters import ACLS, JAVA, Clusters, require_failure
+from tests.support import add_selection, option_parser, require, run_main
 
 SPREAD = [[1, 2], [2, 1]]  # The replicas of two partitions, with different leaders.
 EQUAL, DIFFERENT, CANNOT_TELL = 0, 7, 8  # The exit codes of `mirror verify`.
@@ -68,7 +68,7 @@ def member(clusters: Clusters, client: Client, topic: str, group: str, count: in
     """Reads and commits `count` records, and yields their partitions and offsets while it is still in the group."""
     library, protocol = group.split("-")
     if library == "java":
-        command = [*JAVA, "-cp", f"{clusters.options.kafka_jars}/*", Path(__file__).with_name("GroupReader.java")]
+        command = [*JAVA, "-cp", f"{clusters.jars}/*", Path(__file__).with_name("GroupReader.java")]
         with clusters.spawn(group, [*command, client.address, topic, group, protocol, str(count)], stdin=PIPE,
                             stdout=PIPE) as java:
             yield [tuple(map(int, line.split()))
@@ -341,7 +341,7 @@ def mirror_maker(clusters: Clusters) -> None:
     settings = clusters.dir / "mirror-maker.properties"
     published = (ROOT / "deploy" / settings.name).read_text().replace("topics = .*", "topics = renumbered")
     settings.write_text(published.replace("kafka-1:9092", kafka.address).replace("walrus-1:9091", walrus.address))
-    jars = clusters.options.mirror_maker_jars
+    jars = clusters.options.work / "mirror"
     clusters.spawn("mirror-maker", [*JAVA, "-cp", f"{jars}/*", "org.apache.kafka.connect.mirror.MirrorMaker", settings])
     committed = values(kafka)
     wait("exactly the committed records are copied", lambda: values(walrus) == committed)
@@ -356,16 +356,9 @@ SCENARIOS = {it.__name__: it
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--walrus", type=Path, required=True, help="the server to run, with walrus-cli beside it")
-    parser.add_argument("--kafka-jars", type=Path, required=True, help="the jars of Kafka's broker")
-    parser.add_argument("--mirror-maker-jars", type=Path, required=True, help="the jars of MirrorMaker")
-    parser.add_argument("--work", type=Path, required=True, help="where the latest logs are kept")
-    parser.add_argument("--port-offset", type=int, default=600, help="added to every port, to avoid other clusters")
-    parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=SCENARIOS, help="the scenarios to run")
+    parser = option_parser(__doc__, port_offset=600)
+    add_selection(parser, "--only", SCENARIOS)
     options = parser.parse_args()
-    # The nodes run in sessions of their own, so they would outlive a process that is terminated without cleanup.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     with ExitStack() as cleanup:
         clusters = Clusters(options, cleanup)
         for name in options.only:
@@ -374,4 +367,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

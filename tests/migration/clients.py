@@ -1,12 +1,14 @@
 """Reads, writes and administers either cluster with librdkafka."""
 
-import sys
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
+
+from scripts.local_cluster import wait_until
+from tests.support import require
 
 TIMEOUT_S = 300
 
@@ -15,20 +17,9 @@ def log(text: str) -> None:
     print(time.strftime("%H:%M:%S"), text, flush=True)
 
 
-def require(condition: object, problem: str) -> None:
-    if not condition:
-        sys.exit(f"FAILED: {problem}")
-
-
 def wait(what: str, condition: Callable[[], object]) -> None:
     log(f"waiting until {what}")
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        with suppress(KafkaException):
-            if condition():
-                return
-        require(time.monotonic() < deadline, f"waited {TIMEOUT_S} s until {what}")
-        time.sleep(0.5)
+    wait_until(what, condition, TIMEOUT_S, poll_s=0.5, ignoring=(KafkaException,))
 
 
 def results(futures: dict) -> list:

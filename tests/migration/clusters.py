@@ -4,18 +4,17 @@ import argparse
 import json
 import shutil
 import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "scripts"))
-
-from clients import TIMEOUT_S, Client, log, require, results, wait
 from confluent_kafka.admin import AclBinding
-from local_cluster import Cluster, down, start_all, wait_healthy, write_private
 
-JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+from scripts.local_cluster import Cluster, down, start_all, wait_healthy, write_private
+from tests import support
+from tests.migration.clients import TIMEOUT_S, Client, log, results, wait
+from tests.support import require
+
+JAVA = [*support.JAVA, "-Xmx512m"]
 MODULES = "org.apache.kafka.common.security"
 # Exactly the permissions that the guide lists.
 ACLS = [("topic", "*", "read"), ("topic", "*", "describe_configs"), ("group", "*", "describe"),
@@ -27,9 +26,10 @@ class Clusters:
 
     def __init__(self, options: argparse.Namespace, cleanup: ExitStack):
         self.options, self.cleanup = options, cleanup
-        self.dir = options.work.resolve() / "run"
+        self.jars = options.work / "kafka"
+        self.dir = options.work / "run"
         shutil.rmtree(self.dir, ignore_errors=True)
-        self.nodes = Cluster(self.dir / "walrus", options.port_offset, options.walrus.resolve())
+        self.nodes = Cluster(self.dir / "walrus", options.port_offset, options.walrus)
         cleanup.callback(down, self.nodes)
         wait_healthy(self.nodes, start_all(self.nodes, 3))
         self.walrus = Client(self.nodes.addresses())
@@ -98,13 +98,13 @@ class Clusters:
             ssl.truststore.type=PEM
             ssl.truststore.location={self.ca}
         """)
-        subprocess.run([*JAVA, "-cp", f"{self.options.kafka_jars}/*", "kafka.tools.StorageTool", "format",
+        subprocess.run([*JAVA, "-cp", f"{self.jars}/*", "kafka.tools.StorageTool", "format",
                         "--config", settings, "--cluster-id", "bWlncmF0aW9uLXNvdXJjZQ",
                         "--add-scram", "SCRAM-SHA-512=[name=mirror,password=secret]"],
                        check=True, capture_output=True)
 
     def start_broker(self, number: int) -> None:
-        command = [*JAVA, "-cp", f"{self.options.kafka_jars}/*", "kafka.Kafka", self.dir / f"kafka{number}.properties"]
+        command = [*JAVA, "-cp", f"{self.jars}/*", "kafka.Kafka", self.dir / f"kafka{number}.properties"]
         self.brokers[number] = self.spawn(f"kafka{number}", command)
 
     def kill_broker(self, number: int) -> None:

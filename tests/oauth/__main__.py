@@ -1,10 +1,8 @@
-#!/usr/bin/env python3
-"""Logs in to a cluster of three nodes with tokens from Keycloak and Kubernetes. Use `make test-oauth`."""
+"""Logs in to a cluster of three nodes with tokens from Keycloak and Kubernetes."""
 
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -12,14 +10,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from scripts import local_cluster
+from scripts.local_cluster import down, start_all, wait_healthy
+from tests.oauth.providers import TOKEN_S, Keycloak, Kubernetes, request
+from tests.support import option_parser, run_main
+
 HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
-import local_cluster
-from local_cluster import down, start_all, wait_healthy
-from providers import TOKEN_S, Keycloak, Kubernetes, request
-from support import clear_walrus_variables, option_parser
-
 # A session includes the allowed clock skew.
 SESSION_S = TOKEN_S + 30
 RUN_S = 2 * SESSION_S + 10
@@ -147,21 +143,17 @@ def check(cluster: Cluster, keycloak: Keycloak, kubernetes: Kubernetes, clients:
 
 def main() -> None:
     parser = option_parser(__doc__, port_offset=760)
-    parser.add_argument("--downloads", type=Path, required=True, help="holds jars/ and franz, and gets the providers")
     arguments = parser.parse_args()
-    clear_walrus_variables()
-    # The servers run in their own sessions, so only the cleanup below ends them.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    downloads = arguments.downloads.resolve()
-    python = [sys.executable, HERE / "clients.py"]
+    downloads = arguments.work
+    python = [sys.executable, "-m", "tests.oauth.clients"]
     clients = {"java": ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{downloads}/jars/*", HERE / "JavaClient.java"],
-               "librdkafka": python, "kafka-python": python, "franz-go": [downloads / "franz"]}
+               "librdkafka": python, "kafka-python": python, "franz-go": [downloads / "go-client"]}
     work = Path(tempfile.mkdtemp(prefix="walrus-oauth-"))
     print(f"After a failure, the logs stay in {work}.", flush=True)
-    cluster = Cluster(work / "cluster", arguments.port_offset, arguments.walrus.resolve())
+    cluster = Cluster(work / "cluster", arguments.port_offset, arguments.walrus)
     with Keycloak(work) as keycloak, Kubernetes(work) as kubernetes:
         keycloak.start(downloads, [*clients, "cli"])
-        kubernetes.start(downloads)
+        kubernetes.start()
         try:
             check(cluster, keycloak, kubernetes, clients)
         finally:
@@ -170,4 +162,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

@@ -11,7 +11,8 @@ import time
 import confluent_kafka
 import kafka
 from kafka.net.sasl.oauth import AbstractTokenProvider
-from providers import client_token
+
+from tests.oauth.providers import client_token
 
 TIMEOUT_S = 30
 

@@ -1,4 +1,4 @@
-"""Downloads and runs Keycloak and a Kubernetes API server, on loopback."""
+"""Runs Keycloak and a Kubernetes API server, on loopback."""
 
 import contextlib
 import json
@@ -6,18 +6,17 @@ import os
 import secrets
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
-import tempfile
-import time
 import urllib.parse
 import urllib.request
 from pathlib import Path
 
+from scripts.local_cluster import HOST, wait_until
+from tests import install
+from tests.support import free_port, require
+
 KEYCLOAK_VERSION = "26.7.3"
-KUBERNETES_VERSION = "1.34.3"
-HOST = "127.0.0.1"
 TOKEN_S = 20
 START_TIMEOUT_S = 600
 
@@ -39,12 +38,6 @@ def client_token(url: str, client: str, secret: str) -> str:
     return json.loads(request(url, urllib.parse.urlencode(form).encode()))["access_token"]
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind((HOST, 0))
-        return probe.getsockname()[1]
-
-
 class Processes(contextlib.AbstractContextManager):
     """Processes that log to `work`, and end with the `with` block."""
 
@@ -57,15 +50,15 @@ class Processes(contextlib.AbstractContextManager):
             self.running[name] = subprocess.Popen(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=log,
                                                   stderr=log, env=os.environ | variables, start_new_session=True)
 
-    def wait_for(self, attempt):
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while True:
-            try:
-                return attempt()
-            except OSError:
-                if time.monotonic() > deadline or any(it.poll() is not None for it in self.running.values()):
-                    raise
-                time.sleep(1)
+    def wait_for(self, attempt) -> None:
+        """Repeats a request until it succeeds. Fails at once if a process has exited."""
+        def succeeds() -> bool:
+            for name, process in self.running.items():
+                require(process.poll() is None, f"{name} has exited; see {self.work / name}.log")
+            attempt()
+            return True
+
+        wait_until(f"{type(self).__name__} answers", succeeds, START_TIMEOUT_S, poll_s=1, ignoring=(OSError,))
 
     def stop(self) -> None:
         while self.running:
@@ -82,15 +75,8 @@ class Keycloak(Processes):
     """One realm. The client `elsewhere` lacks the audience, and `lasting` gets tokens of an hour."""
 
     def start(self, downloads: Path, clients: list[str]) -> None:
-        home = downloads / f"keycloak-{KEYCLOAK_VERSION}"
-        if not home.exists():
-            with tempfile.TemporaryDirectory(dir=downloads) as partial:
-                subprocess.run(["mvn", "-q", "-B", "dependency:copy", f"-DoutputDirectory={partial}",
-                                f"-Dartifact=org.keycloak:keycloak-quarkus-dist:{KEYCLOAK_VERSION}:tar.gz"],
-                               cwd=partial, check=True)
-                # Older versions of Maven's own `unpack` truncate the archive's long paths.
-                subprocess.run(["tar", "-xzf", next(Path(partial).glob("*.tar.gz")), "-C", partial], check=True)
-                Path(partial, home.name).rename(home)
+        artifact = f"org.keycloak:keycloak-quarkus-dist:{KEYCLOAK_VERSION}:tar.gz"
+        home = install.archive(downloads / "keycloak", artifact) / f"keycloak-{KEYCLOAK_VERSION}"
         port = free_port()
         self.base = f"http://{HOST}:{port}"
         self.token_url = f"{self.base}/realms/test/protocol/openid-connect/token"
@@ -130,11 +116,7 @@ class Keycloak(Processes):
 class Kubernetes(Processes):
     """An API server with the service accounts `walrus` and `billing`."""
 
-    def start(self, downloads: Path) -> None:
-        programs = downloads / f"kubernetes-{KUBERNETES_VERSION}/bin"
-        if not (programs / "kube-apiserver").exists():
-            subprocess.run(["micromamba", "create", "-q", "-y", "-p", programs.parent, "-c", "conda-forge",
-                            f"kubernetes-server={KUBERNETES_VERSION}", "etcd"], check=True)
+    def start(self) -> None:
         port = free_port()
         etcd = f"http://{HOST}:{free_port()}"
         url = f"https://{HOST}:{port}"
@@ -144,9 +126,9 @@ class Kubernetes(Processes):
         self.admin = secrets.token_hex(16)
         (self.work / "users.csv").write_text(f"{self.admin},admin,admin,system:masters\n")
         subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
-        self.spawn("etcd", programs / "etcd", f"--data-dir={self.work / 'etcd'}", f"--listen-client-urls={etcd}",
+        self.spawn("etcd", "etcd", f"--data-dir={self.work / 'etcd'}", f"--listen-client-urls={etcd}",
                    f"--advertise-client-urls={etcd}", f"--listen-peer-urls=http://{HOST}:0")
-        self.spawn("kube-apiserver", programs / "kube-apiserver", f"--etcd-servers={etcd}", f"--bind-address={HOST}",
+        self.spawn("kube-apiserver", "kube-apiserver", f"--etcd-servers={etcd}", f"--bind-address={HOST}",
                    f"--secure-port={port}", f"--advertise-address={HOST}", "--endpoint-reconciler-type=none",
                    f"--cert-dir={self.work}", f"--token-auth-file={self.work / 'users.csv'}",
                    "--authorization-mode=RBAC", f"--service-account-issuer={url}", f"--service-account-key-file={key}",

@@ -1,4 +1,4 @@
-"""Breaks one node of a cluster permanently, and measures how long the clients pause. Use `make partial-failures`.
+"""Breaks one node of a cluster permanently, and measures how long the clients pause.
 
 docs/partial-failures.md has the method and the table. The exit code is 1 if Walrus breaks a rule in some case, and
 otherwise 2 if one of its cases has no result. Kafka's results do not affect it.
@@ -6,7 +6,6 @@ otherwise 2 if one of its cases has no result. Kafka's results do not affect it.
 
 import argparse
 import json
-import os
 import re
 import shutil
 import signal
@@ -16,20 +15,18 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-import results
-import table
-from faults import FAULTS
-from results import Result
-from roles import PARTITION_LEADER, RAFT_LEADER, ROLES
-from sandbox import ISOLATED
+from tests import install
+from tests.partial_failures import results, table
+from tests.partial_failures.faults import FAULTS
+from tests.partial_failures.results import Result
+from tests.partial_failures.roles import PARTITION_LEADER, RAFT_LEADER, ROLES
+from tests.partial_failures.sandbox import ISOLATED
+from tests.support import option_parser, run_main
 
-HERE = Path(__file__).resolve().parent
 # The roles that matter most come first, in case the run is interrupted.
 CASES = [f"{role}: {fault}" for role in dict.fromkeys([RAFT_LEADER, PARTITION_LEADER, *ROLES]) for fault in FAULTS]
 QUICK = "Raft leader: dropping inbound|another voter: refusing inbound|partition's leader: dead|coordinator: paused"
-TOOLS = ["nft", "ip", "tc", "ss", "nsenter", "unshare", "setpriv", "setsid", "fsfreeze", "mkfs.ext4"]
 # Every wait within a case is shorter than this, so only a worker that hangs is killed.
 CASE_TIMEOUT_S = 600
 
@@ -41,11 +38,11 @@ class Worker:
         self.logs = options.work / "logs" / re.sub(r"\W+", "-", f"{system} {first_case}")
         shutil.rmtree(self.logs, ignore_errors=True)
         self.logs.mkdir(parents=True)
-        program = options.walrus if system == "walrus" else options.kafka_jars
+        program = options.walrus if system == "walrus" else options.work / "kafka"
         scratch = tempfile.mkdtemp(prefix="cluster-", dir=options.work)
         with open(self.logs / "worker.log", "wb") as log:
             self._process = subprocess.Popen(
-                [*ISOLATED, sys.executable, HERE / "worker.py", system, program.resolve(), scratch, self.logs],
+                [*ISOLATED, sys.executable, "-m", f"{__package__}.worker", system, program, scratch, self.logs],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, bufsize=0)
 
     def run(self, name: str) -> Result:
@@ -108,24 +105,16 @@ def summarize(walrus: dict[str, Result]) -> int:
     return 1 if broken else 2 if doubtful else 0
 
 
-def default_jars() -> Path:
-    """Returns the directory into which `download.sh kafka` puts the jars."""
-    pom = (HERE.parents[1] / "drivers/kafka/pom.xml").read_text()
-    version = re.search(r"kafka_2.*\s*<version>(.*)</version>", pom)[1]
-    return Path.home() / ".cache/walrus" / f"kafka-libs-{version}"
-
-
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--walrus", type=Path, help="the broker, with walrus-cli beside it")
-    parser.add_argument("--kafka-jars", type=Path, default=default_jars(), help="the directory of Kafka's jars")
-    parser.add_argument("--work", type=Path, required=True, help="where to keep the results, the logs and the disks")
-    parser.add_argument("--systems", default="walrus", help="walrus, kafka, both with a comma, or none to only write --page")
-    parser.add_argument("--only", default="", help="run only the cases whose names match this regular expression")
-    parser.add_argument("--quick", action="store_const", const=QUICK, dest="only", help="run four cases, for CI")
+    parser = option_parser(__doc__)
+    parser.add_argument("--systems", default="walrus",
+                        help="walrus, kafka, both with a comma, or none to only update docs")
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument("--only", default="", help="run only the cases whose names match this regular expression")
+    selection.add_argument("--quick", action="store_const", const=QUICK, dest="only", help="run four cases")
     parser.add_argument("--jobs", type=int, default=4, help="how many clusters run at once; at most two of Kafka")
     parser.add_argument("--again", action="store_true", help="also run the cases of Kafka that have a result in --work")
-    parser.add_argument("--page", type=Path, help="the page whose table to update with the results in --work")
+    parser.add_argument("--update-docs", action="store_true", help="write the results in --work to the page in docs/")
     options = parser.parse_args()
     systems = set(options.systems.split(",")) - {"none"}
     names = [name for name in CASES if re.search(options.only, name)]
@@ -133,23 +122,21 @@ def main() -> int:
         parser.error("--systems accepts walrus, kafka and none")
     if not names:
         parser.error("--only matches no case; their names are like `Raft leader: dropping inbound`")
-    if "walrus" in systems and not (options.walrus and options.walrus.with_name("walrus-cli").exists()):
-        parser.error("--walrus must name the broker, with walrus-cli beside it")
-    if systems and (os.geteuid() or not all(map(shutil.which, TOOLS))):
-        parser.error(f"this needs root, and {', '.join(TOOLS)}; install nftables, iproute2, util-linux and e2fsprogs")
-    options.work = options.work.resolve()
-    options.work.mkdir(parents=True, exist_ok=True)
-    # Ctrl-C ends this process at once. The workers die with it, and their janitors clean up.
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    if "kafka" in systems:
+        install.jars(options.work / "kafka", "drivers/kafka/pom.xml")
+    # A signal ends this process at once. The workers die with it, and their janitors clean up.
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, signal.SIG_DFL)
 
     walrus = run_system(options, "walrus", names, options.jobs) if "walrus" in systems else {}
     if "kafka" in systems:
         known = {name for name, result in results.read(options.work, "kafka").items() if not result.cannot_tell}
         run_system(options, "kafka", [name for name in names if options.again or name not in known], min(options.jobs, 2))
-    if options.page:
-        table.write(options.page, results.read(options.work, "walrus"), results.read(options.work, "kafka"))
+    if options.update_docs:
+        table.write(install.ROOT / "docs/partial-failures.md",
+                    results.read(options.work, "walrus"), results.read(options.work, "kafka"))
     return summarize(walrus) if walrus else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main, keeps_settings=True)

@@ -1,12 +1,13 @@
 """Checks that `cluster status` and `/readyz` of Walrus blame the faulty node, and no other."""
 
 import re
-import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
-from roles import Plan
-from sandbox import NODES
-from systems import Walrus
+from scripts.local_cluster import Timeout, wait_until
+from tests.partial_failures.roles import Plan
+from tests.partial_failures.sandbox import NODES
+from tests.partial_failures.systems import Walrus
 
 # On a busy machine a healthy node's report can be late once. Blame is wrong only if it lasts this long.
 SETTLE_S = 6
@@ -14,15 +15,18 @@ SETTLE_S = 6
 
 def wrong_blame(walrus: Walrus, plan: Plan, must_name_faulty: bool) -> list[str]:
     """Returns what is wrong with the nodes' reports."""
-    deadline = time.monotonic() + SETTLE_S
-    while True:
+    wrong = []
+
+    def is_right() -> bool:
         with ThreadPoolExecutor(2 * len(NODES)) as pool:
             checks = [pool.submit(check_status, walrus, plan, node, must_name_faulty) for node in plan.healthy]
             checks += [pool.submit(check_readiness, walrus, plan, node) for node in NODES]
-        wrong = list(dict.fromkeys(filter(None, (check.result() for check in checks))))
-        if not wrong or time.monotonic() > deadline:
-            return wrong
-        time.sleep(1)
+        wrong[:] = dict.fromkeys(filter(None, (check.result() for check in checks)))
+        return not wrong
+
+    with suppress(Timeout):
+        wait_until("the reports are right", is_right, SETTLE_S, poll_s=1)
+    return wrong
 
 
 def check_status(walrus: Walrus, plan: Plan, asked: int, must_name_faulty: bool) -> str | None:

@@ -14,8 +14,9 @@ from itertools import count
 from typing import NamedTuple
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
-from roles import Plan
-from systems import addresses, rack_of
+
+from tests.partial_failures.roles import Plan
+from tests.partial_failures.systems import addresses, rack_of
 
 PRODUCER, TRANSACTIONS, GROUP, RACK = "producer", "transactions", "group", "rack consumer"
 RECORD_BYTES = 2000

@@ -6,16 +6,16 @@ A network fault raises `CannotTell` on exit if it has affected no packet, becaus
 import re
 import signal
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from roles import Plan
-from sandbox import PEER_PORTS, CannotTell, bridge_port, host, inside, run
-from systems import System
+from scripts.local_cluster import Timeout, wait_until
+from tests.partial_failures.roles import Plan
+from tests.partial_failures.sandbox import PEER_PORTS, CannotTell, bridge_port, host, inside, run
+from tests.partial_failures.systems import System
 
 PORTS = "{ %d, %d }" % PEER_PORTS
 REFUSE, DROP = "reject with tcp reset", "drop"
@@ -61,9 +61,8 @@ def restart_loop(system: System, plan: Plan):
         system.kill(plan.faulty)
         ended.wait(1)
         system.launch(plan.faulty)
-        deadline = time.monotonic() + 20
-        while not ended.wait(0.2) and time.monotonic() < deadline and not system.is_ready(plan.faulty):
-            pass
+        with suppress(Timeout):
+            wait_until("the node is ready", lambda: ended.is_set() or system.is_ready(plan.faulty), 20, poll_s=0.2)
         ended.wait(2)
 
     return repeating(restart)

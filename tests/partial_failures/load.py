@@ -10,11 +10,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
 
-import clients
-from clients import GROUP, PRODUCER, RACK, TRANSACTIONS, Success
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
-from roles import Plan
-from sandbox import CannotTell
+
+from tests.partial_failures import clients
+from tests.partial_failures.clients import GROUP, PRODUCER, RACK, TRANSACTIONS, Success
+from tests.partial_failures.roles import Plan
+from tests.partial_failures.sandbox import CannotTell
 
 READ_BACK_S = 60
 
@@ -34,7 +35,7 @@ class Load:
                       RACK: plan.followed}
         self._successes = {(client, partition): [] for client, its in partitions.items() for partition in its}
         with log.open("ab") as errors:
-            self._process = subprocess.Popen([sys.executable, clients.__file__, json.dumps(asdict(plan))],
+            self._process = subprocess.Popen([sys.executable, "-m", clients.__name__, json.dumps(asdict(plan))],
                                              stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors)
         self._collector = threading.Thread(target=self._collect, daemon=True)
         self._collector.start()

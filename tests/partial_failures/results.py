@@ -4,7 +4,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from load import Pause
+from tests.partial_failures.load import Pause
 
 PAUSE_LIMIT_S, RACK_LIMIT_S = 10, 45
 

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from sandbox import NODES, CannotTell, wait_for
-from systems import GROUP, TRANSACTION, System
+from tests.partial_failures.sandbox import NODES, CannotTell, wait_for
+from tests.partial_failures.systems import GROUP, TRANSACTION, System
 
 ROLES = RAFT_LEADER, VOTER, LEARNER, PARTITION_LEADER, COORDINATOR = (
     "Raft leader", "another voter", "learner", "partition's leader", "coordinator")

@@ -7,8 +7,10 @@ loop devices when the last process has exited.
 
 import os
 import subprocess
-import time
+from functools import partial
 from pathlib import Path
+
+from scripts.local_cluster import wait_until
 
 NODES = (1, 2, 3, 4)
 CLIENT_PORT, ADMIN_PORT = 9092, 8092
@@ -22,6 +24,9 @@ ISOLATED = ["setsid", "setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--m
 JANITOR = """cat; kill -KILL -"$0"; sleep 0.5
 for disk in "$1"/disk?; do fsfreeze --unfreeze "$disk"; umount --lazy "$disk"; done; rm -rf "$1" """
 
+# A timeout leaves the case without a result, as any other exception in a worker does.
+wait_for = partial(wait_until, poll_s=0.3, ignoring=(OSError,))
+
 
 class CannotTell(Exception):
     """A case could not be set up or observed, so it has no result."""
@@ -32,19 +37,6 @@ def run(*command, stdin: str = "") -> str:
     if done.returncode:
         raise CannotTell(f"`{' '.join(map(str, command))}` failed: {done.stderr.strip()}")
     return done.stdout
-
-
-def wait_for(what: str, condition, timeout_s: float = 60):
-    """Polls until `condition` returns a true value, and returns it. An OSError counts as false."""
-    deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline:
-        try:
-            if result := condition():
-                return result
-        except OSError:
-            pass
-        time.sleep(0.3)
-    raise CannotTell(f"waited {timeout_s} s until {what}")
 
 
 def host(node: int) -> str:

@@ -5,13 +5,17 @@ import socket
 import struct
 import subprocess
 import urllib.error
-import urllib.request
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from pathlib import Path
 
 from confluent_kafka import ElectionType, KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
-from sandbox import (ADMIN_PORT, CLIENT_PORT, NODES, RAFT_PORT, REPLICATION_PORT, Sandbox, host, inside, run, wait_for)
+
+from scripts.local_cluster import Cluster, Node
+from tests.partial_failures.sandbox import (ADMIN_PORT, CLIENT_PORT, NODES, RAFT_PORT, REPLICATION_PORT, Sandbox, host,
+                                            inside, run, wait_for)
+from tests.support import is_listening
 
 FOUNDERS = NODES[:3]
 # The key types of FindCoordinator.
@@ -36,8 +40,8 @@ class System(ABC):
         self.processes: dict[int, subprocess.Popen] = {}
 
     @abstractmethod
-    def command(self, node: int) -> list:
-        """Returns the command line of `node`."""
+    def launch(self, node: int) -> None:
+        """Starts the process of `node`, and puts it in `processes`."""
 
     @abstractmethod
     def is_ready(self, node: int) -> bool:
@@ -50,11 +54,6 @@ class System(ABC):
     def start(self) -> None:
         for node in NODES:
             self.launch(node)
-
-    def launch(self, node: int) -> None:
-        with open(self.logs / f"node{node}.log", "ab") as log:
-            command = [*inside(node), *map(str, self.command(node))]
-            self.processes[node] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def kill(self, node: int) -> None:
         self.processes[node].kill()
@@ -102,14 +101,44 @@ class System(ABC):
         return None if error else struct.unpack_from(">i", reply, 12 + max(message_bytes, 0))[0]
 
 
+@dataclass(frozen=True)
+class SandboxedNode(Node):
+    """Its log is outside its disk, which a fault may freeze. All nodes use the same ports."""
+
+    data: Path = Path()
+    host = property(lambda self: host(self.number))
+    client_port, peer_port, admin_port = CLIENT_PORT, RAFT_PORT, ADMIN_PORT
+
+
+class SandboxedCluster(Cluster):
+    founders = len(FOUNDERS)
+    # The sandbox ends the nodes by killing the worker's process group.
+    detaches = False
+
+    def __init__(self, system: System):
+        self.system = system
+        super().__init__(system.logs, None, system.program)
+
+    def node(self, number: int) -> Node:
+        return SandboxedNode(number, self.dir / f"node{number}", 0, self.system.data_dir(number))
+
+    def flags(self, node: Node) -> list[str]:
+        return [*super().flags(node), "--rack", rack_of(node.number), "--insecure"]
+
+    def launcher(self, node: Node) -> list[str]:
+        return inside(node.number)
+
+
 class Walrus(System):
     """Default settings, except for the addresses and the rack."""
 
-    def command(self, node: int) -> list:
-        return [self.program, "--node-id", node, "--data-dir", self.data_dir(node), "--rack", rack_of(node), "--insecure",
-                "--client-host", host(node), "--client-port", CLIENT_PORT, "--raft-host", host(node),
-                "--raft-port", RAFT_PORT, "--admin-host", host(node), "--admin-port", ADMIN_PORT,
-                "--seeds" if node in FOUNDERS else "--join", addresses(FOUNDERS, RAFT_PORT)]
+    def start(self) -> None:
+        self.cluster = SandboxedCluster(self)
+        self.cluster.create(len(NODES))
+        super().start()
+
+    def launch(self, node: int) -> None:
+        self.processes[node] = self.cluster.start(self.cluster.node(node))
 
     def is_ready(self, node: int) -> bool:
         return self.get(node, "/readyz")[0] == 200
@@ -120,10 +149,8 @@ class Walrus(System):
 
     def get(self, node: int, path: str) -> tuple[int | None, str]:
         """Returns the status code and the body. The code is None if the node does not answer."""
-        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         try:
-            with without_proxy.open(f"http://{host(node)}:{ADMIN_PORT}{path}", timeout=4) as response:
-                return response.status, response.read().decode()
+            return 200, self.cluster.node(node).get(path, timeout_s=4)
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
         except OSError:
@@ -131,7 +158,7 @@ class Walrus(System):
 
     def status(self, node: int) -> dict | None:
         """Returns `cluster status` as asked through `node`, or None if that fails."""
-        command = [self.program.with_name("walrus-cli"), "--addr", addresses([node]), "--timeout-ms", "5000",
+        command = [self.cluster.cli, "--addr", addresses([node]), "--timeout-ms", "5000",
                    "--json", "cluster", "status"]
         output = subprocess.run(command, stdin=subprocess.DEVNULL, text=True, capture_output=True).stdout
         return json.loads(output) if output else None
@@ -140,8 +167,10 @@ class Walrus(System):
 class Kafka(System):
     """Three brokers that are also controllers, and one that is not. `program` is the directory of the jars."""
 
-    def command(self, node: int) -> list:
-        return [*self._java(), "kafka.Kafka", self._settings(node)]
+    def launch(self, node: int) -> None:
+        with open(self.logs / f"node{node}.log", "ab") as log:
+            command = [*inside(node), *self._java(), "kafka.Kafka", self._settings(node)]
+            self.processes[node] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def start(self) -> None:
         for node in NODES:
@@ -152,9 +181,7 @@ class Kafka(System):
 
     def is_ready(self, node: int) -> bool:
         # A broker opens its client port once the controller has unfenced it.
-        with socket.socket() as probe:
-            probe.settimeout(1)
-            return probe.connect_ex((host(node), CLIENT_PORT)) == 0
+        return is_listening(CLIENT_PORT, host(node))
 
     def quorum(self) -> tuple[int, list[int]] | None:
         files = [self.data_dir(node) / "__cluster_metadata-0" / "quorum-state" for node in FOUNDERS]

@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from faults import FAULTS
-from load import Pause
-from results import Result
-from roles import ROLES
+from tests.partial_failures.faults import FAULTS
+from tests.partial_failures.load import Pause
+from tests.partial_failures.results import Result
+from tests.partial_failures.roles import ROLES
 
-MARKER = "<!-- `make partial-failures UPDATE_DOCS=1` writes the rest of this page. -->"
+MARKER = "<!-- `make check SUITE=partial-failures UPDATE_DOCS=1` writes the rest of this page. -->"
 COLUMNS = ["Fault", "Walrus", "Kafka", "Rack consumer, Walrus", "Rack consumer, Kafka"]
 
 

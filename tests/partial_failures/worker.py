@@ -12,14 +12,14 @@ import traceback
 from dataclasses import asdict
 from pathlib import Path
 
-from blame import wrong_blame
-from clients import RACK
-from faults import FAULTS, Fault
-from load import Load, Pause
-from results import PAUSE_LIMIT_S, RACK_LIMIT_S, Result
-from roles import make_plan
-from sandbox import CannotTell, Sandbox, wait_for
-from systems import SYSTEMS, System, Walrus
+from tests.partial_failures.blame import wrong_blame
+from tests.partial_failures.clients import RACK
+from tests.partial_failures.faults import FAULTS, Fault
+from tests.partial_failures.load import Load, Pause
+from tests.partial_failures.results import PAUSE_LIMIT_S, RACK_LIMIT_S, Result
+from tests.partial_failures.roles import make_plan
+from tests.partial_failures.sandbox import CannotTell, Sandbox, wait_for
+from tests.partial_failures.systems import SYSTEMS, System, Walrus
 
 OBSERVE_S, OBSERVE_GRADUAL_S = 25, 40
 # Kafka looks for lagging followers every 15 s, so it can take 45 s to apply its limit of 30 s. At the narrow link, a

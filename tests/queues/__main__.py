@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Disturbs three nodes while the share consumers of Java, librdkafka and franz-go hold records.
 
     rotations      the partition's leader changes 12 times
@@ -10,8 +9,6 @@
 A scenario fails if a record is lost, or comes again after a confirmed accept. In `leader` and `restarts`, a client may
 drop its acknowledgements with the connection. The others also fail on any duplicate or failed acknowledgement.
 `restarts` fails if a second worker has to wait for the abandoned records for more than 3 s after the signal.
-
-Needs Java, Go and the Python package confluent-kafka. `make test-queues` runs all of them.
 """
 
 import itertools
@@ -19,20 +16,18 @@ import os
 import select
 import signal
 import subprocess
-import sys
 import time
 from collections import Counter
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
-from local_cluster import Cluster, Problem, wait_healthy
-from support import (CLIENTS, LOG_LEVEL, command_of, conclude, coordinator_of, create_topic, option_parser, state_of,
-                     temporary_cluster)
 
+from scripts.local_cluster import Cluster, Problem, wait_healthy, wait_until
+from tests.support import (CLIENTS, LOG_LEVEL, add_selection, command_of, conclude, coordinator_of, create_topic,
+                           option_parser, run_main, state_of, temporary_cluster)
+
+HERE = Path(__file__).resolve().parent
 SCENARIOS = ["rotations", "coordinator", "leader", "stop", "restarts"]
 ROUNDS = {"rotations": 12, "restarts": 3}
 BATCH_RECORDS = 10
@@ -76,11 +71,7 @@ class Queue:
 
     def rotate(self) -> None:
         former = self.leader()
-        deadline = time.monotonic() + TIMEOUT_S
-        while self.leader() == former:
-            if time.monotonic() > deadline:
-                raise Problem("the leader does not change")
-            self.produce()
+        wait_until("the leader changes", lambda: self.leader() != former or self.produce(), TIMEOUT_S, poll_s=0)
 
 
 class Worker:
@@ -211,19 +202,19 @@ def run(cluster: Cluster, command: list, client: str, scenario: str) -> None:
 
 
 def main() -> int:
-    parser = option_parser(__doc__, port_offset=13_700, needs_jars=True)
-    parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
-    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=SCENARIOS)
+    parser = option_parser(__doc__, port_offset=13_700)
+    add_selection(parser, "--only", SCENARIOS)
+    add_selection(parser, "--client", CLIENTS)
     options = parser.parse_args()
     problems = []
-    for client, scenario in itertools.product(options.clients, options.scenarios):
+    for client, scenario in itertools.product(options.client, options.only):
         try:
             with temporary_cluster(options) as cluster:
-                run(cluster, command_of(client, HERE, options.jars, cluster.dir), client, scenario)
+                run(cluster, command_of(client, HERE, options.work), client, scenario)
         except Problem as problem:
             problems.append(f"{client}, {scenario}: {problem}")
     return conclude(problems)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

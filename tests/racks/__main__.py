@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs three nodes in three racks, with a Java or a librdkafka consumer in each rack, at 1,000 records/s.
 
     tail       one leader: under 5 % of the fetched bytes cross racks, and a follower's median latency is at most twice
@@ -6,7 +5,7 @@
     rotation   the leader changes at every rollover: under 5 % cross racks
     kills      the nodes are killed in turn
 
-In each, every consumer must get every record once and in order. `make test-racks` installs the clients.
+In each, every consumer must get every record once and in order.
 """
 
 import argparse
@@ -18,14 +17,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
 from confluent_kafka import Producer
-from local_cluster import POLL_S, Cluster, Node, Problem, wait_healthy
-from support import (LOG_LEVEL, QUIET_JAVA, conclude, create_topic, kill_and_restart, option_parser, state_of,
-                     temporary_cluster)
 
+from scripts.local_cluster import Cluster, Node, Problem, wait_healthy, wait_until
+from tests.support import (LOG_LEVEL, QUIET_JAVA, add_selection, conclude, create_topic, kill_and_restart,
+                           option_parser, require, run_main, state_of, temporary_cluster)
+
+HERE = Path(__file__).resolve().parent
 TIMEOUT_S = 60
 RECORDS_PER_S = 1000
 RECORD_BYTES = 100
@@ -57,11 +55,11 @@ class Reader:
         return [tuple(map(int, line.split())) for line in self.path.read_text().split("\n")[:-1]]
 
     def wait_for(self, number: int) -> None:
-        deadline = time.monotonic() + TIMEOUT_S
-        while not any(record[0] == number for record in self.records()[-1:]):
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise Problem(f"the consumer in rack {self.node.number} has failed, or is stuck before record {number}")
-            time.sleep(POLL_S)
+        def has_record() -> bool:
+            require(self.process.poll() is None, f"the consumer in rack {self.node.number} has failed")
+            return any(record[0] == number for record in self.records()[-1:])
+
+        wait_until(f"the consumer in rack {self.node.number} has record {number}", has_record, TIMEOUT_S)
 
 
 class Writer:
@@ -171,18 +169,18 @@ def consumer_commands(jars: Path, work: Path) -> dict[str, list[str]]:
 
 
 def main() -> int:
-    parser = option_parser(__doc__, port_offset=400, needs_jars=True)
-    parser.add_argument("--scenario", action="append", choices=SETTINGS, help="default: all")
-    parser.add_argument("--client", action="append", choices=["java", "librdkafka"], help="default: both")
+    parser = option_parser(__doc__, port_offset=400)
+    add_selection(parser, "--only", SETTINGS)
+    add_selection(parser, "--client", ["java", "librdkafka"])
     parser.add_argument("--seconds", type=int, default=20, help="the length of each measurement")
     parser.add_argument("--kills", type=int, default=6)
     options = parser.parse_args()
     problems = []
     try:
         with temporary_cluster(options, Racks) as nodes:
-            commands = consumer_commands(options.jars, nodes.dir)
-            for scenario in options.scenario or SETTINGS:
-                for client in options.client or commands:
+            commands = consumer_commands(options.work / "jars", nodes.dir)
+            for scenario in options.only:
+                for client in options.client:
                     problems += run(scenario, client, commands[client], nodes, options)
     except Problem as problem:
         problems.append(str(problem))
@@ -190,4 +188,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Checks that `walrus-cli consume` and the console show what real serializers have written.
 
 confluent-kafka and franz-go each produce an order as Avro, Protobuf and JSON Schema, with a key, and with a schema that
@@ -6,18 +5,14 @@ refers to another. They do so with two registries:
 
 - Apicurio Registry, through its Confluent API. It keeps its own data in Walrus, and is restarted before the check.
 - franz-go's srfake, with TLS and a login. It has GUIDs, so each order is also produced with the ids in headers.
-
-Needs Java 21, Maven, Go, OpenSSL and the Python packages of requirements.txt. `make test-schemas` runs it.
 """
 
+import importlib.util
 import json
 import os
-import socket
 import subprocess
 import sys
-import tarfile
 import tempfile
-import time
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
@@ -25,13 +20,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from scripts.local_cluster import HOST, Cluster, Node, down, start_all, wait_healthy, wait_until
+from tests import install
+from tests.schemas import confluent
+from tests.support import JAVA, add_selection, conclude, create_topic, is_listening, option_parser, require, run_main
+
 HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parents[1] / "scripts"), str(HERE.parent)]
-
-import confluent
-from local_cluster import HOST, POLL_S, Cluster, Node, Problem, down, start_all, wait_healthy
-from support import JAVA, clear_walrus_variables, conclude, create_topic, option_parser
-
 APICURIO = "3.3.3"
 PASSWORD = "not:so secret"
 START_TIMEOUT_S = 300
@@ -84,19 +78,12 @@ def server(command: list, port: int, log: Path) -> Iterator[None]:
     """Runs a process that listens on `port`, and kills it afterwards."""
     with open(log, "ab") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
         try:
-            deadline = time.monotonic() + START_TIMEOUT_S
-            while not is_listening(port):
-                if process.poll() is not None or time.monotonic() > deadline:
-                    raise Problem(f"{command[0]} did not start:\n{log.read_text()[-3000:]}")
-                time.sleep(POLL_S)
+            wait_until(lambda: f"{command[0]} listens:\n{log.read_text()[-3000:]}",
+                       lambda: is_listening(port) or process.poll() is not None, START_TIMEOUT_S)
+            require(process.poll() is None, f"{command[0]} did not start:\n{log.read_text()[-3000:]}")
             yield
         finally:
             process.kill()
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex((HOST, port)) == 0
 
 
 @contextmanager
@@ -110,39 +97,21 @@ def apicurio(home: Path, cluster: Cluster, registry: Registry, port: int) -> Ite
     log = cluster.dir / "apicurio.log"
     with server(command, port, log):
         # It listens before it has read its topics.
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while not is_ready(f"http://{HOST}:{port + 1}/health/ready"):
-            if time.monotonic() > deadline:
-                raise Problem(f"{registry.name} is not ready:\n{log.read_text()[-3000:]}")
-            time.sleep(POLL_S)
+        wait_until(lambda: f"{registry.name} is ready:\n{log.read_text()[-3000:]}",
+                   lambda: urllib.request.urlopen(f"http://{HOST}:{port + 1}/health/ready", timeout=10).read(),
+                   START_TIMEOUT_S, ignoring=(OSError,))
         yield
-
-
-def is_ready(url: str) -> bool:
-    try:
-        with urllib.request.urlopen(url, timeout=10):
-            return True
-    except OSError:
-        return False
-
-
-def download_apicurio(downloads: Path) -> Path:
-    home = downloads / f"apicurio-{APICURIO}"
-    if not home.exists():
-        with tempfile.TemporaryDirectory(dir=downloads) as directory:
-            subprocess.run(["mvn", "-q", "-B", "dependency:copy", f"-DoutputDirectory={directory}",
-                            f"-Dartifact=io.apicurio:apicurio-registry-app:{APICURIO}:tar.gz:all"], check=True)
-            with tarfile.open(next(Path(directory).glob("*.tar.gz"))) as archive:
-                archive.extractall(Path(directory, "home"), filter="data")
-            Path(directory, "home").rename(home)
-    return home
 
 
 def prepare(work: Path) -> None:
     """Generates the Protobuf code, the certificates and the file with the password."""
     subprocess.run([sys.executable, "-m", "grpc_tools.protoc", f"-I{confluent.DEFINITIONS}", f"--python_out={work}",
                     "--include_imports", f"-o{work}/descriptors.pb", "customer.proto", "order.proto"], check=True)
-    sys.path.append(str(work))
+    # The generated modules import each other by their bare names.
+    for name in "customer_pb2", "order_pb2":
+        spec = importlib.util.spec_from_file_location(name, work / f"{name}.py")
+        sys.modules[name] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(sys.modules[name])
     request = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
     signed = ["-CA", "ca.pem", "-CAkey", "ca.key", "-addext", f"subjectAltName=IP:{HOST}",
               "-addext", "basicConstraints=CA:FALSE"]
@@ -217,25 +186,24 @@ def check_rejections(cluster: Cluster, registry: Registry, topics: dict[str, str
 
 def main() -> int:
     parser = option_parser(__doc__, port_offset=820)
-    parser.add_argument("--downloads", type=Path, required=True, help="has the Go program `franz`, and keeps Apicurio")
-    parser.add_argument("--only", choices=["apicurio", "srfake"])
+    add_selection(parser, "--only", ["srfake", "apicurio"])
     options = parser.parse_args()
-    clear_walrus_variables()
     port = 8181 + options.port_offset
     problems = []
     with tempfile.TemporaryDirectory() as directory:
         work = Path(directory)
         prepare(work)
-        franz = [options.downloads / "franz", f"-work={work}"]
-        if options.only != "apicurio":
+        franz = [options.work / "go-client", f"-work={work}"]
+        if "srfake" in options.only:
             registry = Registry("srfake", f"https://{HOST}:{port}", work)
             secure = [*franz, f"-password={PASSWORD}"]
             with (server([*secure, f"-listen={HOST}:{port}"], port, work / "srfake.log"),
                   walrus(options, work / "srfake", registry) as cluster):
                 topics = produce(cluster, registry, secure, ["prefix", "header"])
                 problems += check(cluster, registry, topics) + check_rejections(cluster, registry, topics)
-        if options.only != "srfake":
-            home = download_apicurio(options.downloads)
+        if "apicurio" in options.only:
+            home = install.archive(options.work / "apicurio",
+                                   f"io.apicurio:apicurio-registry-app:{APICURIO}:tar.gz:all")
             registry = Registry("apicurio", f"http://{HOST}:{port}/apis/ccompat/v7")
             with walrus(options, work / "apicurio", registry) as cluster:
                 with apicurio(home, cluster, registry, port):
@@ -246,7 +214,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except Problem as problem:
-        sys.exit(f"FAILED: {problem}")
+    run_main(main)

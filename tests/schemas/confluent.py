@@ -1,4 +1,4 @@
-"""Produces one order with the serializers of confluent-kafka. See run.py for the values that it must show."""
+"""Produces one order with the serializers of confluent-kafka. See __main__.py for the values that it must show."""
 
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
@@ -34,7 +34,7 @@ def avro(registry: SchemaRegistryClient, conf: dict) -> list:
 
 
 def protobuf(registry: SchemaRegistryClient, conf: dict) -> list:
-    from order_pb2 import Event, Key  # run.py generates it.
+    from order_pb2 import Event, Key  # __main__.py generates it.
 
     order = Event.Order(id=ID, customer={"name": "Zoë"}, placed_at=PLACED, state="PAID", weights=[0.1, 2.5],
                         labels={"a": b"\xff"}, cash=False)

@@ -13,7 +13,7 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
- * The Java client of run.py. Each line of input is the path of a client's properties, a topic and a group, separated by
+ * The Java client of the suite. Each line of input is the path of a client's properties, a topic and a group, separated by
  * tabs. Each line of output is "OK" and the values that were read back, or an exception and its causes.
  */
 public class JavaClient {

@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Runs real Kafka clients and tools against a secure cluster of three nodes. Use `make test-secure-clients`."""
+"""Runs real Kafka clients and tools against a secure cluster of three nodes."""
 
 import base64
 import contextlib
@@ -10,27 +9,26 @@ import re
 import secrets
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from dataclasses import replace
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
-import clients
 import confluent_kafka
-import local_cluster
-from clients import VALUES, Login
-from local_cluster import HOST, Node, admin_password, command_line, down, start_all, wait_healthy
-from support import clear_walrus_variables, option_parser
+
+from scripts import local_cluster
+from scripts.local_cluster import HOST, Node, admin_password, command_line, down, start_all, wait_healthy, wait_until
+from tests.secure_clients import clients, turn_on
+from tests.secure_clients.clients import VALUES, Login
+from tests.support import option_parser, require, run_main
 
 MECHANISMS = ["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN"]
 # Less than the clients' default timeouts, so that a client that retries until then fails the test.
 PROMPT_S = 10
 # Timeout for a log line to appear.
 SETTLE_S = 20
+# The name of the case in turn_on.py, which has a cluster of its own.
+TURN_ON = "security is turned on under load"
 
 # What each client reports for the same mistake against Kafka 4.4. The two Python clients hide why a login has failed.
 ERRORS = {
@@ -69,18 +67,6 @@ def run(*command, **options) -> str:
     done = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=120, **options)
     assert done.returncode == 0, f"{command} exited with {done.returncode}: {done.stdout}{done.stderr}"
     return done.stdout
-
-
-def eventually(check):
-    """Repeats `check` until it raises no AssertionError."""
-    deadline = time.monotonic() + SETTLE_S
-    while True:
-        try:
-            return check()
-        except AssertionError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.2)
 
 
 def certificate_address(node: Node) -> str:
@@ -161,8 +147,9 @@ class Cluster(local_cluster.Cluster):
                     file.seek(start)
                     lines += [line for line in file if " audit: " in line]
             assert any(re.search(pattern, line) for line in lines), f"no audit line has {pattern!r}: {lines[-3:]}"
+            return True
 
-        eventually(check)
+        wait_until("the audit log has the line", check, SETTLE_S, ignoring=(AssertionError,))
 
 
 def works(cluster: Cluster, client, login: Login) -> None:
@@ -325,13 +312,12 @@ def no_password_leaks(cluster: Cluster) -> None:
 
 
 def main() -> int:
-    parser = option_parser(__doc__, port_offset=700, needs_jars=True)
+    parser = option_parser(__doc__, port_offset=700)
     parser.add_argument("--only", default="", help="run only the cases whose names match this regular expression")
     arguments = parser.parse_args()
-    clear_walrus_variables()
     logging.disable()
     work, failures = Path(tempfile.mkdtemp(prefix="walrus-secure-clients-")), 0
-    cluster = Cluster(arguments.walrus.resolve(), arguments.jars.resolve(), work, arguments.port_offset)
+    cluster = Cluster(arguments.walrus, arguments.work / "jars", work, arguments.port_offset)
     by_name = {"java": clients.Java(cluster.jars, work), "librdkafka": clients.librdkafka,
                "kafka-python": clients.kafka_python, "aiokafka": clients.aio_kafka}
     others = [kafka_acls_agrees_with_walrus_cli, kafka_configs_agrees_with_walrus_cli, quotas_limit_librdkafka,
@@ -340,9 +326,8 @@ def main() -> int:
     try:
         cluster.bootstrap()
         cases = [*client_cases(cluster, by_name), *((case.__name__.replace("_", " "), case, (), {}) for case in others)]
-        for name, case, positional, named in cases:
-            if not re.search(arguments.only, name):
-                continue
+        selected = [case for case in cases if re.search(arguments.only, case[0])]
+        for name, case, positional, named in selected:
             try:
                 case(cluster, *positional, **named)
                 print(f"ok      {name}", flush=True)
@@ -353,10 +338,14 @@ def main() -> int:
         down(cluster)
     if failures:
         print(f"{failures} cases failed. The nodes' logs are in {work}.")
-        return 1
-    shutil.rmtree(work)
-    return 0
+    else:
+        shutil.rmtree(work)
+    if re.search(arguments.only, TURN_ON):
+        turn_on.run(arguments)
+    else:
+        require(selected, "ONLY matches no case; their names are like `java works with PLAIN`")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    run_main(main)

@@ -1,4 +1,4 @@
-"""The clients of run.py. Each one writes VALUES to a topic, reads them back in a group, commits, and returns what it
+"""The clients of the suite. Each one writes VALUES to a topic, reads them back in a group, commits, and returns what it
 has read. It raises the error that it would report to an application."""
 
 import asyncio
@@ -12,9 +12,11 @@ import aiokafka
 import confluent_kafka
 import kafka
 
+from tests import support
+
 VALUES = [str(number).encode() for number in range(30)]
 TIMEOUT_S = 30
-JAVA = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=off"]
+JAVA = [*support.JAVA, "-Dorg.slf4j.simpleLogger.defaultLogLevel=off"]
 
 
 @dataclass(frozen=True)

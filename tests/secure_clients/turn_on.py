@@ -1,9 +1,9 @@
-#!/usr/bin/env python3
 """Turns security on as docs/security.md describes, while Java and librdkafka clients produce and consume.
 
-Fails if a client reports an error to its application or misses a record. Use `make test-secure-clients`.
+Fails if a client reports an error to its application or misses a record.
 """
 
+import argparse
 import contextlib
 import json
 import os
@@ -11,31 +11,24 @@ import shutil
 import signal
 import ssl
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 import urllib.request
+from functools import partial
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "scripts")]
-
 import confluent_kafka
-import local_cluster
-from local_cluster import HOST, Node, down, start_all, wait_healthy
-from support import JAVA, clear_walrus_variables, option_parser
+
+from scripts import local_cluster
+from scripts.local_cluster import HOST, Node, down, start_all, wait_healthy
+from tests.support import JAVA
 
 TIMEOUT_S = 90
 # The records that each client must have written and read between two restarts.
 PROGRESS = 100
 
-
-def wait_until(what: str, condition) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.2)
+wait_until = partial(local_cluster.wait_until, timeout_s=TIMEOUT_S)
 
 
 class Cluster(local_cluster.Cluster):
@@ -176,26 +169,19 @@ def turn_on(cluster: Cluster, everyone: list[Clients]) -> None:
     roll()
 
 
-def main() -> None:
-    parser = option_parser(__doc__, port_offset=740, needs_jars=True)
-    arguments = parser.parse_args()
-    clear_walrus_variables()
+def run(arguments: argparse.Namespace) -> None:
     work = Path(tempfile.mkdtemp(prefix="walrus-turn-on-"))
     print(f"after a failure, the logs stay in {work}")
-    cluster = Cluster(work, arguments.port_offset, arguments.walrus.resolve())
+    cluster = Cluster(work, arguments.port_offset, arguments.walrus)
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(down, cluster)
         wait_healthy(cluster, start_all(cluster, 3))
         for kind in Java, Librdkafka:
             cluster.run("--addr", cluster.addresses(), "topic", "create", kind.__name__, "--partitions", 3)
-        everyone = [Java(cluster, arguments.jars.resolve(), cleanup), Librdkafka(cluster, cleanup)]
+        everyone = [Java(cluster, arguments.work / "jars", cleanup), Librdkafka(cluster, cleanup)]
         for clients in everyone:
             clients.wait_for_progress()
         turn_on(cluster, everyone)
         for clients in everyone:
             clients.verify()
     shutil.rmtree(work)
-
-
-if __name__ == "__main__":
-    main()

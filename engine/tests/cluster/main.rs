@@ -3,7 +3,7 @@
 //! While faults are injected, producers and readers use all nodes and record every request and response in a
 //! [`walrus_testkit::history`]. Afterwards, [`walrus_testkit::checker`] verifies the guarantees against that history.
 //!
-//! `cargo test` ignores the slow scenarios; `make cluster-test` runs them too.
+//! `cargo test` ignores the slow scenarios; `make check SUITE=cluster-test` runs them too.
 #![cfg(target_os = "linux")]
 
 mod support;

@@ -11,7 +11,7 @@
 //! sim --liveness --seeds 36   run the seeds in which a minority stays faulty; they begin at 1000000
 //! sim --seed 42 [--trace]     run one seed in this process (--trace prints every event)
 //! sim --bug NAME --seeds 20   enable an injected bug and run the seeds that suit it until it is found
-//! sim --steps DIR --seeds 20  write the traces that `make trace-check` validates against the specification
+//! sim --steps DIR --seeds 20  write the traces that `make sim MODE=traces` validates against the specification
 //! ```
 
 mod bucket;

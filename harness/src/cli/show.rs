@@ -40,7 +40,7 @@ pub enum Show {
         #[arg(long)]
         json: bool,
     },
-    /// Draw the charts of `make cluster-scale` from its costs.csv.
+    /// Draw the charts of `make check SUITE=cluster-scale` from its costs.csv.
     ScaleReport {
         /// Directory of the run, such as results/scale.
         dir: PathBuf,

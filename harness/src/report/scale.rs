@@ -1,4 +1,4 @@
-//! Charts the costs that `scripts/cluster_scale` has measured.
+//! Charts the costs that `tests/cluster_scale` has measured.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,10 +1,10 @@
-//! Runs the target that `FUZZ_TARGET` names under libFuzzer. Use it through `make fuzz`.
+//! Runs the target that `FUZZ_TARGET` names under libFuzzer. Use it through `make check SUITE=fuzz`.
 #![no_main]
 
 #[allow(dead_code, reason = "the tests use the rest")]
-#[path = "../../engine/tests/broker/support.rs"]
+#[path = "../../../engine/tests/broker/support.rs"]
 mod support;
-#[path = "../../engine/tests/broker/fuzz/targets/mod.rs"]
+#[path = "../../../engine/tests/broker/fuzz/targets/mod.rs"]
 mod targets;
 
 use std::sync::LazyLock;

@@ -1,4 +1,4 @@
-// Serves franz-go's srfake with TLS and a login, or produces one order with franz-go's serializer. See ../run.py.
+// Serves franz-go's srfake with TLS and a login, or produces one order with franz-go's serializer. See ../__main__.py.
 package main
 
 import (

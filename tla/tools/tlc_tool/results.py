@@ -47,13 +47,13 @@ def write_reach(rows, inputs):
 def write_mutants(rows, inputs):
     table = merged("mutants", MUTANT_HEAD, rows, inputs)
     caught = sum(row[3] != "" for row in table)
-    write_section("mutants", f"## Mutants (`make tlc-mutants`)\n\n{caught} of {len(inputs)} mutants are caught. `steps` counts the "
+    write_section("mutants", f"## Mutants (`make tlc MODE=mutants`)\n\n{caught} of {len(inputs)} mutants are caught. `steps` counts the "
                              f"states of the shortest run, the first one included.\n\n{markdown(MUTANT_HEAD, table)}\n")
 
 
 def write_deep(rows, inputs):
     table = merged("deep", DEEP_HEAD, rows, inputs)
-    write_section("deep", f"## Random walks through larger bounds (`make tlc-deep`)\n\n{markdown(DEEP_HEAD, table)}\n")
+    write_section("deep", f"## Random walks through larger bounds (`make tlc MODE=deep`)\n\n{markdown(DEEP_HEAD, table)}\n")
 
 
 def markdown(head, rows):

@@ -1,4 +1,4 @@
-//! Replays the corpus in `fuzz/corpus` against the fuzz targets. `make fuzz` searches for new inputs.
+//! Replays the corpus in `tests/fuzz/corpus` against the fuzz targets. `make check SUITE=fuzz` searches for new inputs.
 
 mod targets;
 
@@ -21,7 +21,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(250);
 fn the_corpus_violates_no_assertion() {
     let panics = count_panics();
     for (name, start) in TARGETS {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../fuzz/corpus/{name}.base64"));
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/fuzz/corpus/{name}.base64"));
         let text = fs::read_to_string(path).expect("every target has a corpus");
         let inputs: Vec<Vec<u8>> = text.lines().map(|line| BASE64_STANDARD.decode(line).expect("base64")).collect();
         let target = start(REPLY_TIMEOUT);

@@ -1,5 +1,5 @@
-//! Behaviour that depends on the file system. These tests use ext4, and `make test-file-systems` repeats them on XFS and
-//! Btrfs; see [`walrus_faults::FileSystem`].
+//! Behaviour that depends on the file system. These tests use ext4, and `make check SUITE=file-systems` repeats them on
+//! XFS and Btrfs; see [`walrus_faults::FileSystem`].
 
 use std::path::Path;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! A cluster under load moves to a new release, back, and forward again. Then its feature level is raised.
 //!
-//! `make test-upgrade` names the previous release's binary in `WALRUS_PREVIOUS_RELEASE`. Without that, the current
-//! binary plays both parts.
+//! `make check SUITE=upgrade` names the previous release's binary in `WALRUS_PREVIOUS_RELEASE`. Without that, the
+//! current binary plays both parts.
 
 use std::path::PathBuf;
 
@@ -56,7 +56,8 @@ impl Upgrade {
         let history = load.finish();
         let pause_ms = history.longest_pause_ms();
         println!("node {id}: {} records acknowledged, longest pause {pause_ms} ms", history.acked());
-        // Only `make test-upgrade` runs this test alone. Beside others, a starved node can cause pauses and timeouts.
+        // Only `make check SUITE=upgrade` runs this test alone. Beside others, a starved node can cause pauses and
+        // timeouts.
         if std::env::var_os(PREVIOUS_RELEASE).is_some() {
             assert!(history.errors.is_empty(), "requests failed: {:?}", history.errors);
             assert!(pause_ms <= PAUSE_MS_MAX, "no record was acknowledged for {pause_ms} ms");

@@ -1,9 +1,9 @@
 //! Power cuts on real file systems, which lose all data that was not fsynced. See [`walrus_faults::Machine`].
 //!
 //! `make power-cuts` generates clusters, topics and cut times from seeds until it has cut the power `CUTS` times.
-//! `SEED` sets the first seed, and `DURABILITY` selects one durability level. `make power-cuts-control` tests a build
-//! that omits one fsync. `make power-cuts-reused` cuts the power while expired files are overwritten, and
-//! `make power-cuts-trickle` while hundreds of partitions share their fsyncs.
+//! `SEED` sets the first seed, and `DURABILITY` selects one durability level. `make power-cuts MODE=control` tests a
+//! build that omits one fsync. `make power-cuts MODE=reused` cuts the power while expired files are overwritten, and
+//! `make power-cuts MODE=trickle` while hundreds of partitions share their fsyncs.
 
 mod campaign;
 mod plan;

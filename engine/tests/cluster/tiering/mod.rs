@@ -1,4 +1,4 @@
-//! Tiered storage on three nodes, with a real S3 server. `make test-tiering` installs the server and runs these.
+//! Tiered storage on three nodes, with a real S3 server. `make check SUITE=tiering` installs the server and runs these.
 
 mod copied_cluster;
 mod damage;

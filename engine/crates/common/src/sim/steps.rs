@@ -1,4 +1,4 @@
-//! Records the steps of the replication protocol as JSON lines. `make trace-check` passes them to TLC, which checks
+//! Records the steps of the replication protocol as JSON lines. `make sim MODE=traces` passes them to TLC, which checks
 //! that `tla/Replication.tla` and `tla/SegmentChain.tla` allow what the code did.
 //!
 //! The simulation has one thread, so the lines are in execution order. The scripts in `tla/tools` map each step

@@ -1,4 +1,4 @@
-//! Tests the decoders through a registry. `make test-schemas` does so with real serializers and registries.
+//! Tests the decoders through a registry. `make check SUITE=schemas` does so with real serializers and registries.
 //!
 //! The tests of a limit use input just beyond it, which would be harmless without the limit.
 

@@ -1,4 +1,4 @@
-//! The fuzz targets, which both the tests and the program in `fuzz/` compile.
+//! The fuzz targets, which both the tests and the program in `tests/fuzz/` compile.
 
 mod allocation;
 mod formats;
@@ -16,7 +16,7 @@ pub type Target = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
 /// Starts what a target needs, such as a node. The target waits for a reply for at most the given time.
 pub type Start = fn(Duration) -> Target;
 
-/// Each name has a file in `fuzz/corpus`.
+/// Each name has a file in `tests/fuzz/corpus`.
 pub const TARGETS: &[(&str, Start)] = &[
     ("admin_login", ports::admin_login),
     ("admin_routes", ports::admin_routes),

@@ -1,4 +1,4 @@
-//! `mirror`, with another Walrus as the source. `make test-migration` uses a real Kafka.
+//! `mirror`, with another Walrus as the source. `make check SUITE=migration` uses a real Kafka.
 
 mod promotion;
 mod verify;

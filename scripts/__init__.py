@@ -1,0 +1,1 @@
+"""Makes `scripts.local_cluster` importable for the suites in tests/."""

@@ -1,0 +1,1 @@
+"""The suites that run real clients and faults. See README.md."""

@@ -1,0 +1,139 @@
+"""The suites of `make check`: what each does, what it needs, and which options it takes."""
+
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True)
+class Suite:
+    """The runner installs what the suite needs, runs its `shell` commands, and then its Python module, if it has one.
+
+    The module has the suite's name, with underscores. It gets `--work`, a directory of its own, and `--walrus`.
+    """
+
+    name: str
+    does: str
+    # Examples, such as `ONLY=flink`. An option whose example is 1 is a switch. The module gets `--only=flink`, and the
+    # shell commands get a variable.
+    options: tuple[str, ...] = ()
+    # A key of `install.BUILDS`, or None if the suite uses no broker or builds its own.
+    broker: str | None = "debug"
+    # The switch with which the suite runs without a broker.
+    without_broker: str | None = None
+    root: bool = False
+    # The programs that the machine must have, besides those with which the runner installs the packages below.
+    programs: str = ""
+    # Whether it needs the packages of requirements.txt.
+    python: bool = False
+    # The arguments of `install.jars`, by the name of the subdirectory of `--work` that gets the jars.
+    jars: dict[str, str] = field(default_factory=dict)
+    # A package of the Go module, which becomes the program `go-client` in `--work`.
+    go: str | None = None
+    # Each entry names the packages of one conda environment, whose programs are then on the PATH.
+    conda: tuple[str, ...] = ()
+    seaweedfs: bool = False
+    # The commands run in the root of the repository. Besides the options, they get WORK, WALRUS_BIN if there is a
+    # broker, and the variables that the Makefile passes to the runner.
+    shell: str = ""
+
+
+CLIENT_JARS = {"jars": "tests/pom.xml"}
+# Another version of Helm may render other white space, and deploy/kubernetes.yaml would seem stale.
+HELM = "kubernetes-helm=4.2.0"
+KUBERNETES = "kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd"
+
+CLIENTS = [
+    Suite("conformance", "Run the tests of Kafka and of four client libraries, which also need Go and C++",
+          ("QUICK=1", "PROJECT=kafka", "ONLY=<regex>", "AGAIN=1", "CONTROL=1", "UPDATE=1"), without_broker="CONTROL",
+          programs="java javac mvn"),
+    Suite("kafka-clients", "Run librdkafka's producer and a group during failovers", ("ONLY=group",),
+          broker="release", python=True),
+    Suite("leader-changes", "Run three clients through handovers, and time the Java producer", ("ONLY=wait",),
+          broker="release", python=True, jars=CLIENT_JARS, go="leader_changes/franz"),
+    Suite("queues", "Run three share consumers through handovers and failovers", ("ONLY=rotations", "CLIENT=java"),
+          python=True, jars=CLIENT_JARS, go="queues/franz"),
+    Suite("ends", "Run seven clients to the end of mirrored, restored and compacted topics", ("ONLY=sarama",),
+          python=True, jars=CLIENT_JARS, go="ends/go"),
+    Suite("racks", "Measure Java and librdkafka consumers that fetch from followers", ("ONLY=tail", "CLIENT=java"),
+          broker="release", programs="javac", python=True, jars=CLIENT_JARS),
+    Suite("exactly-once", "Run Streams, Connect and Flink while nodes are killed", ("ONLY=flink",),
+          programs="java javac mvn", python=True),
+    Suite("migration", "Mirror topics and groups from a real Kafka, with faults", ("ONLY=groups",), python=True,
+          jars={"kafka": "drivers/kafka/pom.xml", "mirror": "tests/exactly_once/pom.xml -P connect,mirror"}),
+    Suite("schemas", "Decode the records of real serializers through two registries; Apicurio needs Java 21",
+          ("ONLY=srfake",), programs="java mvn openssl", python=True, go="schemas/franz"),
+    Suite("secure-clients", "Run four clients and Kafka's tools against a secure cluster", ("ONLY=<regex>",),
+          programs="openssl", python=True, jars=CLIENT_JARS),
+    Suite("oauth", "Log in with tokens from Keycloak and Kubernetes",
+          programs="openssl", python=True, jars=CLIENT_JARS, go="oauth/franz", conda=(KUBERNETES,)),
+]
+
+FAULTS = [
+    # The measurements, the power cuts and the soak test have targets of their own.
+    Suite("cluster-test", "Run the cluster scenarios, including the long ones; network partitions need root",
+          ("SECURE=1",), broker=None, programs="cargo", shell="""
+          WALRUS_TEST_SECURE=$SECURE cargo test --release -p walrus-engine --test cluster -- --include-ignored \
+              --nocapture --test-threads=1 --skip measurements:: --skip soak:: --skip random_power_cuts"""),
+    Suite("damage", "Damage every kind of file and object in every way, and check the outcome",
+          ("QUICK=1", "ONLY=<regex>", "UPDATE_DOCS=1"), python=True),
+    Suite("partial-failures", "Time the clients while one node is half broken",
+          ("QUICK=1", "ONLY=<regex>", "SYSTEMS=walrus,kafka", "JOBS=4", "AGAIN=1", "UPDATE_DOCS=1"), root=True,
+          programs="nft ip tc ss nsenter unshare setpriv setsid fsfreeze mkfs.ext4", python=True),
+    Suite("file-systems", "Run the crash tests on ext4, XFS and Btrfs", ("ONLY=xfs", "CUTS=6", "SEED=<number>"),
+          broker=None, root=True, programs="cargo unshare",
+          shell="CUTS=${CUTS:-6} tests/file-systems.sh ${ONLY:-ext4 xfs btrfs}"),
+    Suite("upgrade", "Upgrade a loaded cluster from the previous release, downgrade it, and upgrade it again",
+          broker=None, programs="cargo git", shell="tests/upgrade.sh"),
+    Suite("tiering", "Run only the Rust tests of tiered storage, against a real S3 server",
+          broker=None, programs="cargo", seaweedfs=True, shell="env $ENGINE_TESTS --test cluster tiering::"),
+    Suite("object-stores", "Run tiered storage against MinIO, Garage and rclone",
+          python=True, conda=("minio-server=2025.01.20.14.49.07 garage=2.2.0 rclone=1.73.3",)),
+    # The wrapper changes the generated code without cargo's knowledge, so this build gets its own directory. It starts
+    # from the workspace's lock file, so that it tests the versions that the broker uses.
+    Suite("fuzz", "Fuzz each parser; SAVE updates the corpus", ("SECONDS=60", "ONLY=<target>", "SAVE=1"),
+          broker=None, programs="cargo c++", shell="""
+          cp Cargo.lock tests/fuzz/Cargo.lock
+          export CARGO_TARGET_DIR="$WORK" RUSTC_WRAPPER="$PWD/tests/fuzz/instrument.sh"
+          cargo build --manifest-path tests/fuzz/Cargo.toml"""),
+]
+
+PACKAGES = [
+    Suite("examples", "Run the pytest, Go and JUnit examples against walrus --dev", programs="go java mvn",
+          python=True, shell="""
+          PYTHONPATH="$PWD/deploy/python" PYTEST_PLUGINS=walrus_broker.pytest_plugin \
+              pytest -q -p no:cacheprovider examples/pytest deploy/python/tests
+          (cd examples/go && go test -count=1 ./...)
+          (cd examples/junit && mvn -q -B test)"""),
+    # It does not build the wheel, so that it also runs on a machine without Rust.
+    Suite("wheel", "Install the wheel of `make dist` in a new environment, and test it", ("WHEEL=<file>",),
+          broker=None, shell="deploy/python/test-wheel.sh ${WHEEL:-$TARGET/dist/*.whl}"),
+    Suite("deploy", "Install and run the Debian package, the compose cluster and, in a named cluster, the manifest",
+          ("KUBE_CONTEXT=kind-kind", "IMAGE=walrus"), broker=None, root=True,
+          programs="cargo docker kcat lintian debootstrap systemd-nspawn", shell="""
+          make dist
+          deploy/test.sh package "$TARGET"/dist/walrus_*.deb
+          deploy/test.sh compose
+          [ -n "$KUBE_CONTEXT" ] || { echo "SKIPPED: Kubernetes needs KUBE_CONTEXT"; exit; }
+          deploy/test.sh kubernetes "$KUBE_CONTEXT" "${IMAGE:-walrus}" $PACKAGED/walrus-cli"""),
+    Suite("kafka-image", "Build and run the replacement for apache/kafka", ("BINARIES=<directory>",),
+          broker=None, programs="docker java mvn", shell="""
+          docker build -f deploy/Dockerfile -t walrus-kafka --target kafka \
+              ${BINARIES:+--build-context "binaries=$BINARIES"} .
+          deploy/test-kafka-image.sh walrus-kafka
+          cd examples/testcontainers && mvn -q -B test"""),
+    Suite("lint-helm", "Check the Helm chart, and that the manifest matches it; UPDATE is `make manifest`",
+          ("UPDATE=1",), broker=None, conda=(HELM,), shell="deploy/helm/check.sh ${UPDATE:+--update}"),
+    Suite("helm", "Run the Helm chart's pods as processes", ("ONLY=secure",), root=True,
+          programs="kcat ip openssl unshare nsenter", conda=(HELM, KUBERNETES), seaweedfs=True,
+          shell="deploy/helm/check.sh"),
+]
+
+MEASUREMENTS = [
+    Suite("cluster-scale", "Chart the costs of up to 45 nodes and 100,000 partitions",
+          ("ONLY=nodes", "SYSTEMS=walrus", "OUT=<directory>", "BENCH_DIR=<directory>"), broker="measure",
+          programs="ss", python=True),
+    Suite("measure-tiering", "Measure what tiered storage costs", ("ONLY=catch-up",),
+          broker="release", programs="kcat", python=True, seaweedfs=True),
+]
+
+GROUPS = {"Real clients": CLIENTS, "Faults": FAULTS, "Packages and examples": PACKAGES, "Measurements": MEASUREMENTS}
+SUITES = {suite.name: suite for group in GROUPS.values() for suite in group}
