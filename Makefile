@@ -105,7 +105,7 @@ PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
 # a short first build.
 QUOTED := $(filter reference,$(PROFILE))
 TUNED  = RUSTFLAGS="-C target-cpu=native" CARGO_TARGET_DIR=$(NATIVE) cargo
-HARNESS = $(if $(QUOTED),$(NATIVE)/release,$(TARGET)/measure)/harness
+HARNESS = $(if $(QUOTED),$(NATIVE)/packaged,$(TARGET)/measure)/harness
 ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-benches --exclude walrus-drivers --exclude walrus-harness --exclude walrus-worker
 # The slow tests mostly wait for timeouts, and each cluster has loopback addresses of its own.
 SLOW_THREADS ?= 4
@@ -174,7 +174,7 @@ test: ## Run the quick unit tests and single-node tests (needs only Rust)
 
 # `make test` skips the tests marked `#[ignore = "slow"]`, and the programs with `test = false` in engine/Cargo.toml.
 test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11, Java, micromamba)
-	$(ENGINE_TESTS) --lib --test broker --test clients -- --ignored --test-threads=$(SLOW_THREADS)
+	$(ENGINE_TESTS) --lib --test broker --test clients --test in_process -- --ignored --test-threads=$(SLOW_THREADS)
 	$(ENGINE_TESTS) --test metadata --test cluster -- --test-threads=$(SLOW_THREADS)
 	@if [ "$$(uname)" = Linux ]; then $(SIM); else echo "SKIPPED: the simulation needs Linux's /proc"; fi
 	@if python3 -c 'import tomllib' 2> /dev/null; then \
@@ -287,9 +287,9 @@ WITH_JARS = $(if $(call chosen,kafka),scripts/download.sh kafka $(if $(TIERED),t
 # The harness runs the broker binary that it finds in its own directory.
 harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) $(if $(filter kafka,$(FEATURES)),$(LIBRDKAFKA_CONFIG)) | setup
 ifneq ($(QUOTED),)
-	$(if $(BOOTSTRAP),,$(PLAIN) build --release --bin walrus)
-	$(WITH_JARS) $(TUNED) build $(WITH_LIBRDKAFKA) --release -p walrus-harness --no-default-features --features "png $(FEATURES)"
-	$(if $(BOOTSTRAP),,@cp $(TARGET)/release/walrus $(NATIVE)/release/walrus)
+	$(if $(BOOTSTRAP),,$(PLAIN) build --profile packaged --bin walrus)
+	$(WITH_JARS) $(TUNED) build $(WITH_LIBRDKAFKA) --profile packaged -p walrus-harness --no-default-features --features "png $(FEATURES)"
+	$(if $(BOOTSTRAP),,@cp $(TARGET)/packaged/walrus $(NATIVE)/packaged/walrus)
 else
 	$(WITH_JARS) $(PLAIN) build $(WITH_LIBRDKAFKA) --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS), walrus-engine/security)$(if $(TIERED), walrus-engine/remote-storage)")
 endif

@@ -6,7 +6,7 @@
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
 WORKDIR /walrus
 COPY . .
-RUN cargo build --locked --release -p walrus-engine && deploy/stage.sh target/release /staged
+RUN cargo build --locked --profile packaged -p walrus-engine && deploy/stage.sh target/packaged /staged
 
 FROM scratch AS binaries
 COPY --from=build /staged/bin/walrus /staged/bin/walrus-cli /staged/share/doc/walrus/THIRD-PARTY-NOTICES /
