@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-BUILD = ["cargo", "test", "--no-run", "--tests", "--workspace", "--exclude", "walrus-drivers", "--exclude",
-         "walrus-harness", "--message-format=json"]
+BUILD = ["cargo", "test", "--no-run", "--tests", "--workspace", "--exclude", "walrus-benches", "--exclude",
+         "walrus-drivers", "--exclude", "walrus-harness", "--message-format=json"]
 SWITCH_FILE = "engine/crates/common/src/lib.rs"
 MAX_MUTANTS = 10_000
 SWITCH = """

@@ -26,7 +26,7 @@ from mutant_tree import MAX_MUTANTS, Mutant, build, output, parse
 
 # Code that only tests or the simulation compile. No quick test could notice a change to it.
 EXCLUDED = ["**/tests/**", "**/tests.rs", "**/golden/**", "**/sim/**", "**/sim.rs", "**/testkit/**", "**/probe.rs",
-            "**/injected_bugs.rs", "**/test_nodes.rs", "**/fixtures.rs"]
+            "**/injected_bugs.rs", "**/fixtures.rs"]
 # Mutants take turns. Otherwise a few survivors in functions that every test calls would use up the time.
 TESTS_PER_TURN = 8
 BASELINE_TIMEOUT_SECONDS = 120

@@ -1,5 +1,5 @@
-//! Adds to [`Log::read`](walrus_partitions::Log::read) what a text `FETCH` needs: it waits for records, and forwards what
-//! only the leader can answer.
+//! Adds to [`Log::read`](walrus_partitions::Log::read) what a text `FETCH` needs: it waits for records, and forwards
+//! what only the leader can answer.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -91,8 +91,8 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Opens `s3://bucket/prefix`, with the settings in the `AWS_*` variables, or `file:///directory`. Sends no request.
-    /// The requests run on a thread of the bucket's own.
+    /// Opens `s3://bucket/prefix`, with the settings in the `AWS_*` variables, or `file:///directory`. Sends no
+    /// request. The requests run on a thread of the bucket's own.
     ///
     /// # Errors
     ///

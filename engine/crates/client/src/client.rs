@@ -249,8 +249,8 @@ impl Client {
     }
 
     /// Verifies a partition's first object in the bucket that ends after `offset`. Returns a
-    /// [`VerifiedObject`](crate::protocol::status::VerifiedObject) as JSON, or `None` if there is none. The node downloads
-    /// the whole object, so this may need a longer request timeout.
+    /// [`VerifiedObject`](crate::protocol::status::VerifiedObject) as JSON, or `None` if there is none. The node
+    /// downloads the whole object, so this may need a longer request timeout.
     ///
     /// # Errors
     /// Those of [`Client::call`], with the code `NotReady` if the node cannot use the bucket.

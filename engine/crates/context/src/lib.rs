@@ -1,9 +1,9 @@
 //! What every layer of a node shares, from the partitions up.
 //!
-//! [`Context`] holds the settings, the cluster's metadata, the lease and the connections to other nodes. The modules own
-//! the state that all clients draw on: [`budget`], [`memory`] and [`owners`] limit what they can hold, [`access`] decides
-//! what they may do, and [`metrics`] counts what they did. [`error`] is the error that both protocols translate, and
-//! [`shutdown`] stops the node's tasks in stages.
+//! [`Context`] holds the settings, the cluster's metadata, the lease and the connections to other nodes. The modules
+//! own the state that all clients draw on: [`budget`], [`memory`] and [`owners`] limit what they can hold, [`access`]
+//! decides what they may do, and [`metrics`] counts what they did. [`error`] is the error that both protocols
+//! translate, and [`shutdown`] stops the node's tasks in stages.
 
 pub mod access;
 pub mod budget;

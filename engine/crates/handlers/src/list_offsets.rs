@@ -34,7 +34,8 @@ const LATEST_TIERED: i64 = -5;
 /// The timestamp that requests the first record of a tiered topic that is not offloaded yet (KIP-1023).
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-/// Maximum number of partitions that a request searches at once. A search of evicted records mostly waits for the bucket.
+/// Maximum number of partitions that a request searches at once. A search of evicted records mostly waits for the
+/// bucket.
 const SEARCHES_MAX: usize = 32;
 
 pub(crate) async fn list_offsets<'a>(

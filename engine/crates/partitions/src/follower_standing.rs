@@ -1,4 +1,5 @@
-//! What the leaders have said about this node as a follower. [`ask_leaders`](super::read::ask_leaders) keeps it current.
+//! What the leaders have said about this node as a follower. [`ask_leaders`](super::read::ask_leaders) keeps it
+//! current.
 
 use std::collections::BTreeMap;
 

@@ -9,9 +9,9 @@
 //! a sealed segment ───────────────▶ compaction ──▶ a new file, under a claim
 //! ```
 //!
-//! [`Log`] owns this node's partitions, their producer tables and the local replicas. Everything that handles each record
-//! or batch is in this crate, which is always fully optimised. It does not decide which segments exist: `walrus-lifecycle`
-//! opens, recovers and deletes them as the metadata says.
+//! [`Log`] owns this node's partitions, their producer tables and the local replicas. Everything that handles each
+//! record or batch is in this crate, which is always fully optimised. It does not decide which segments exist:
+//! `walrus-lifecycle` opens, recovers and deletes them as the metadata says.
 
 pub mod append;
 mod balance;
@@ -57,6 +57,7 @@ use walrus_security::Stream;
 use walrus_store::Store;
 
 use self::balance::Balance;
+use self::bucket_cache::RemoteStorage;
 use self::failures::Failures;
 use self::fetched_bytes::FetchedBytes;
 use self::follower_standing::FollowerStanding;
@@ -71,7 +72,6 @@ use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
 use self::transaction_hooks::Transactions;
-use crate::bucket_cache::RemoteStorage;
 
 /// This node's part of the replicated log. Only the modules of the log see its fields.
 pub struct Log {

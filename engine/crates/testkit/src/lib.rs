@@ -1,6 +1,6 @@
 //! Helpers that the engine's test programs share. They report failures by panicking.
 //!
-//! The engine's unit tests use this crate too, so it must not depend on `walrus-engine`.
+//! The unit tests of the broker's crates use this crate too, so it must not depend on any of them.
 #![warn(clippy::missing_errors_doc)]
 
 pub mod checker;

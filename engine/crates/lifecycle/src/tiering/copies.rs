@@ -23,8 +23,8 @@ pub(crate) async fn read(log: &Log, uid: SegmentUid, records: Range<u64>, max_by
     exec::block_in_place(|| extent.read_batches(&bytes, records.start, records.end)).ok()
 }
 
-/// Returns the bucket's first intact batch of a segment that ends after the record `from`. If that batch holds the record,
-/// only the index of the result is valid.
+/// Returns the bucket's first intact batch of a segment that ends after the record `from`. If that batch holds the
+/// record, only the index of the result is valid.
 ///
 /// # Errors
 ///

@@ -35,8 +35,8 @@ pub type LeaderCounts = SmallMap<NodeId, usize>;
 /// - `led` counts the partitions that each node leads, including the placements of earlier commands in the same entry.
 ///   Hundreds of segments may roll over at once, and they must not all go to the node that currently leads the fewest.
 ///
-/// Fails with [`PlacementError::UnknownPartition`] if the command names a partition whose creation this node has not applied yet,
-/// which can happen just after it was elected.
+/// Fails with [`PlacementError::UnknownPartition`] if the command names a partition whose creation this node has not
+/// applied yet, which can happen just after it was elected.
 pub fn fill_in(
     command: &mut Command,
     state: &State,

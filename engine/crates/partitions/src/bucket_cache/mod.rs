@@ -1,6 +1,7 @@
 //! This node's access to the bucket of tiered storage: the caches that readers share, and the bucket's status.
 //!
-//! `walrus_lifecycle::tiering::offload` writes to the bucket, and `partitions/src/read/bucket.rs` reads records from it.
+//! `walrus_lifecycle::tiering::offload` writes to the bucket, and `partitions/src/read/bucket.rs` reads records from
+//! it.
 
 pub mod chunks;
 mod listing;

@@ -1,8 +1,9 @@
 //! Tracks which nodes fail to respond to requests, and for how long.
 //!
-//! Two other checks send their own pings, because this record does not answer their questions. `broker::unreachable`
-//! must leave isolated nodes out of the broker list, but such a node still answers other requests and so looks alive
-//! here. The watchdog looks for nodes that can store records, but a node with a full disk looks alive here too.
+//! Two other checks send their own pings, because this record does not answer their questions.
+//! `Metadata::unreachable_nodes` must leave isolated nodes out of the broker list, but such a node still answers other
+//! requests and so looks alive here. The watchdog looks for nodes that can store records, but a node with a full disk
+//! looks alive here too.
 //!
 //! Conversely, a ping that is merely slow must not be recorded here as a failure. [`Liveness::long_unreachable`] allows
 //! a recovery to proceed without a node's records, so a false entry could lose data.

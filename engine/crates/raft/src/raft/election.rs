@@ -111,8 +111,8 @@ impl RaftNode {
     }
 
     /// Starts to transfer leadership to the best successor, and stays passive until [`RaftNode::resume_leading`]. If
-    /// that election fails, the others' timeouts start another. Returns false, and does nothing, if this node is not the
-    /// leader or has no successor.
+    /// that election fails, the others' timeouts start another. Returns false, and does nothing, if this node is not
+    /// the leader or has no successor.
     pub(crate) async fn step_down(&self) -> bool {
         self.resign(self.successors().first().copied()).await
     }

@@ -1,9 +1,9 @@
 //! Suspends openraft's election timer while this node must not campaign, and after a vote on a slow disk.
 //!
-//! openraft starts another election 150 to 300 ms after a vote is written. An election takes four sequential fsyncs: the
-//! candidate's vote, the voter's vote, the leader's committed vote and its first entry. If an fsync takes 100 ms, the
-//! next candidate always interrupts the election and no leader is ever chosen. The timer is therefore suspended after
-//! each vote, for a time derived from this node's fsync latency.
+//! openraft starts another election 150 to 300 ms after a vote is written. An election takes four sequential fsyncs:
+//! the candidate's vote, the voter's vote, the leader's committed vote and its first entry. If an fsync takes 100 ms,
+//! the next candidate always interrupts the election and no leader is ever chosen. The timer is therefore suspended
+//! after each vote, for a time derived from this node's fsync latency.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

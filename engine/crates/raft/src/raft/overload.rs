@@ -12,7 +12,8 @@ use super::{RaftNode, clock};
 const INTERVAL: Duration = Duration::from_millis(100);
 const _: () = assert!(INTERVAL.as_millis() < clock::STEP_MAX.as_millis());
 
-/// Measures how late this thread wakes up, keeps the Raft clock running, and lowers the backoff again once the cluster is calm.
+/// Measures how late this thread wakes up, keeps the Raft clock running, and lowers the backoff again once the cluster
+/// is calm.
 pub(crate) async fn watch_pauses(raft_node: Arc<RaftNode>) {
     let backoff = raft_node.peers.backoff();
     let tolerated = raft_node.timeouts.tolerated_pause();

@@ -1,8 +1,8 @@
 //! Checks the permissions of Kafka requests. `docs/reference/acls.md` lists what each one needs.
 //!
-//! Requests declare the names of topics and groups as [`Guarded`], which yields the name only through a check. A handler
-//! therefore cannot look a name up and forget the permission. Permissions on the whole cluster are checked before the
-//! handler runs, by the table in `walrus-handlers`.
+//! Requests declare the names of topics and groups as [`Guarded`], which yields the name only through a check. A
+//! handler therefore cannot look a name up and forget the permission. Permissions on the whole cluster are checked
+//! before the handler runs, by the table in `walrus-handlers`.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 

@@ -203,7 +203,8 @@ fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journ
     let newest = valid.iter().map(|(_, header, _)| header.sequence).max().unwrap_or(0);
     let was_in_flight = |header: &RoundHeader| rounds::may_overlap(header.sequence, newest);
     let findings = invalid.into_iter().map(|(position, header, _)| {
-        // A crash tears only the rounds in flight, which were never acknowledged, and the old rounds that those overwrite.
+        // A crash tears only the rounds in flight, which were never acknowledged, and the old rounds that those
+        // overwrite.
         let end = position + (RoundHeader::BYTES + header.length as usize) as u64;
         let next = valid.iter().find(|(at, _, _)| *at > position);
         let is_overwritten = next.is_some_and(|(at, next, _)| *at < end && was_in_flight(next));

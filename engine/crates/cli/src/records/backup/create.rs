@@ -257,7 +257,8 @@ fn resume(
 /// Moves the ends of a compacted topic's partitions, and returns the offsets that this adds, if any.
 ///
 /// Compaction may have removed a record before it was copied, in favor of one behind the end of the backup. The backup
-/// would then lack that key. Only records in sealed segments replace others, so it is complete once it has all of those.
+/// would then lack that key. Only records in sealed segments replace others, so it is complete once it has all of
+/// those.
 fn extend(cluster: &mut Cluster, topic: &mut Topic, progress: &Progress<'_>) -> Result<Option<Ranges>, Failure> {
     #[derive(Deserialize)]
     struct State {

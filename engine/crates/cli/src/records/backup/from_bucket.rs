@@ -296,8 +296,8 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Returns the Kafka settings that were in effect, also those from the old cluster's defaults. Those that delete records
-/// always get a value, so that the new cluster's defaults cannot delete what was restored.
+/// Returns the Kafka settings that were in effect, also those from the old cluster's defaults. Those that delete
+/// records always get a value, so that the new cluster's defaults cannot delete what was restored.
 fn settings_of(config: &TopicConfig) -> BTreeMap<String, String> {
     let set = config.inherited.iter().chain(&config.overrides);
     let mut settings: BTreeMap<_, _> = set.map(|(name, value)| (name.clone(), value.clone())).collect_ordered();

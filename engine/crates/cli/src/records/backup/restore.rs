@@ -39,7 +39,8 @@ pub(crate) struct RestoreArgs {
     /// With --remote: how many offsets new records skip, because the old cluster may have used them; by default 10^9
     #[arg(long, value_name = "N", conflicts_with_all = ["from", "check"])]
     pub(super) skip_offsets: Option<u32>,
-    /// With --remote: restore everything else if objects are missing or damaged; prints the lost offsets, and exits with 6
+    /// With --remote: restore everything else if objects are missing or damaged; prints the lost offsets, and exits
+    /// with 6
     #[arg(long, conflicts_with_all = ["from", "check"])]
     pub(super) accept_loss: bool,
     /// With --remote: restore a compacted topic as the bucket had it before the cluster recorded a gap in it

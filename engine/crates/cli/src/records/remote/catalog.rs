@@ -112,7 +112,8 @@ impl Catalog {
     ///
     /// # Errors
     ///
-    /// Fails if a topic is missing, or if a partition without an intact manifest may be one of those that are asked for.
+    /// Fails if a topic is missing, or if a partition without an intact manifest may be one of those that are asked
+    /// for.
     pub(in crate::records) fn select(
         &self,
         names: &[String],

@@ -163,8 +163,8 @@ impl<'a> Draft<'a> {
         Acquired { offsets: offset..offset + 1, deliveries }
     }
 
-    /// Locks offsets below `end`: first those that wait for a redelivery, then new ones. It passes over last deliveries.
-    /// Call [`Draft::retire`] first.
+    /// Locks offsets below `end`: first those that wait for a redelivery, then new ones. It passes over last
+    /// deliveries. Call [`Draft::retire`] first.
     pub(super) fn acquire(
         &mut self,
         member: MemberHash,

@@ -24,8 +24,8 @@ const UPLOAD_CHECK: Duration = Duration::from_millis(20);
 
 /// Downloads and verifies the first object that ends after `offset`. Returns `None` if there is none.
 ///
-/// A damaged object is replaced from the disks, or by another upload. If there is neither, its lost records become a gap
-/// if the caller `accepts_loss`. The object itself stays for as long as it has an intact record.
+/// A damaged object is replaced from the disks, or by another upload. If there is neither, its lost records become a
+/// gap if the caller `accepts_loss`. The object itself stays for as long as it has an intact record.
 ///
 /// # Errors
 ///

@@ -83,11 +83,11 @@ pub enum CompactionStep {
     },
     /// Records a complete pass, and ends the claim.
     Finish { cleaned_end: Offset, cleaned: Vec<Cleaned> },
-    /// Continues the count of steps after `version`, which another history of the partition has reached. A restore takes
-    /// the manifest with the highest version.
+    /// Continues the count of steps after `version`, which another history of the partition has reached. A restore
+    /// takes the manifest with the highest version.
     Overtake { version: u64 },
-    /// Installs a manifest, evicts the segments that end at or below `evict_before`, and ends the claim. Follows `Claim`
-    /// or `Overtake` directly.
+    /// Installs a manifest, evicts the segments that end at or below `evict_before`, and ends the claim. Follows
+    /// `Claim` or `Overtake` directly.
     Offload {
         offloaded: Box<Offloaded>,
         evict_before: Offset,

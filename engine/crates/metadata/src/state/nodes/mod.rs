@@ -64,8 +64,8 @@ impl State {
 
     /// Returns the generation to assign for a join request.
     ///
-    /// A retried or delayed request from the same incarnation gets the same generation. The node may already have started
-    /// with it, and would receive no Raft entries if it were registered under a newer one.
+    /// A retried or delayed request from the same incarnation gets the same generation. The node may already have
+    /// started with it, and would receive no Raft entries if it were registered under a newer one.
     pub fn generation_to_join(&self, node_id: NodeId, info: &NodeInfo) -> u64 {
         let is_same_run =
             |known: &&NodeInfo| (known.incarnation_id, &known.disk_id) == (info.incarnation_id, &info.disk_id);

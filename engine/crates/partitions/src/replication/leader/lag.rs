@@ -1,8 +1,8 @@
 //! Finds the followers that lag in open segments, without visiting the idle segments.
 //!
 //! **Invariant:** a follower that is unavailable or lacks a submitted record is listed in its queue's `may_lag`. Every
-//! change that can cause this calls [`LedSegment::may_lag`]. Only a report or the periodic check removes a follower that
-//! has caught up, so a busy segment locks the list about once per second, not once per batch.
+//! change that can cause this calls [`LedSegment::may_lag`]. Only a report or the periodic check removes a follower
+//! that has caught up, so a busy segment locks the list about once per second, not once per batch.
 //!
 //! Lock order: a segment's progress, then the list.
 
@@ -108,8 +108,8 @@ impl LedSegments {
 }
 
 impl LedSegment {
-    /// Returns the followers that are disconnected, lack records from before they last connected, are far behind, or are
-    /// late and lack any record.
+    /// Returns the followers that are disconnected, lack records from before they last connected, are far behind, or
+    /// are late and lack any record.
     pub(crate) fn lagging(&self, segment: &Segment) -> Vec<NodeId> {
         let record_bytes = (segment.size_bytes() / segment.local_end().max(1)).max(1);
         let progress = self.progress.lock();

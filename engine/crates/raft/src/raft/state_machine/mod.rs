@@ -95,8 +95,8 @@ impl StateMachine {
         written
     }
 
-    /// Like [`StateMachine::persist`], but retries while the disk is full, because any error would stop Raft on this node.
-    /// The node's lease expires meanwhile.
+    /// Like [`StateMachine::persist`], but retries while the disk is full, because any error would stop Raft on this
+    /// node. The node's lease expires meanwhile.
     async fn persist_with_retry(&self, meta: &SnapshotMeta, body: Vec<u8>) -> io::Result<()> {
         let kept = Arc::new((meta.clone(), body));
         loop {
