@@ -86,8 +86,8 @@ pub(super) async fn decode<T>(
     }
 }
 
-/// Reads about `max_bytes` of the `locked` offsets, and at least one record if there is one. Only the leader can read
-/// Kafka batches. Values are read on any node, and always committed.
+/// Reads about `max_bytes` of the `locked` offsets, and at least one record if there is one. The Kafka format can be
+/// read only on the leader. The plain format can be read on any node, and always uses `read_committed`.
 pub(super) async fn read(
     broker: &Broker,
     partition: &Arc<Partition>,

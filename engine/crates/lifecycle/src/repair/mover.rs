@@ -41,8 +41,8 @@ const RESERVE_DIVISOR: u64 = 4;
 /// A move is given up after this many errors, and left out of the plans for this many intervals.
 const ATTEMPTS_MAX: u32 = 3;
 const GIVEN_UP_INTERVALS: u32 = 120;
-/// Planning visits every segment, so large clusters plan less often: the mover pauses for one interval per this number
-/// of segments.
+/// Planning visits every segment, so large clusters plan less often. Each time the cluster grows by this many segments,
+/// the pause between plans grows by one interval.
 const SEGMENTS_PER_INTERVAL: usize = 10_000;
 
 /// The state that is kept between rounds.

@@ -108,7 +108,8 @@ fn copy_bytes(subscription: &Subscription) -> usize {
     SUBSCRIPTION_BYTES + subscription.pattern.len() + topics.sum::<usize>()
 }
 
-/// Estimates what a subscription adds to the record of each member that has it. The log does not share copies.
+/// Estimates the bytes that a subscription adds to a member's record in the log. Members share one copy in memory, but
+/// each member's record repeats it.
 pub(super) fn record_bytes(subscription: &Subscription) -> usize {
     /// Two quotes and a comma.
     const JSON_BYTES: usize = 3;
