@@ -225,8 +225,8 @@ impl Metadata {
     }
 
     /// Runs a task on the Raft thread.
-    #[cfg_attr(feature = "testing", visibility::make(pub))]
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    #[cfg(feature = "testing")]
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(task);
     }
 
@@ -237,8 +237,8 @@ impl Metadata {
     }
 
     /// Blocking version of [`Metadata::propose`].
-    #[cfg_attr(feature = "testing", visibility::make(pub))]
-    pub(crate) fn propose_blocking(&self, command: Command) -> Result<Outcome, MetadataError> {
+    #[cfg(feature = "testing")]
+    pub fn propose_blocking(&self, command: Command) -> Result<Outcome, MetadataError> {
         self.start_proposal(command).blocking_recv().unwrap_or(Err(MetadataError::Stopped))
     }
 

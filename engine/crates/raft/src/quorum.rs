@@ -40,8 +40,8 @@ pub struct RaftMetrics {
 
 impl RaftMetrics {
     /// Returns the metrics of a node without a log.
-    #[cfg_attr(feature = "testing", visibility::make(pub))]
-    pub(crate) fn new_initial(id: RaftId) -> Self {
+    #[cfg(feature = "testing")]
+    pub fn new_initial(id: RaftId) -> Self {
         RaftMetrics::new(&Metrics::new_initial(id), false, None)
     }
 

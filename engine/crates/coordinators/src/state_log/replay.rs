@@ -21,7 +21,7 @@ const CHECK_BYTES_PER_STEP: usize = 64 << 10;
 
 /// The state as of offset `end`.
 #[cfg_attr(feature = "testing", visibility::make(pub))]
-pub(super) struct Replayed<S> {
+pub(crate) struct Replayed<S> {
     pub(super) state: S,
     /// Number of the open segment for which the state is valid.
     pub(super) segment: u64,

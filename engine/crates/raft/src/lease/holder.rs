@@ -9,7 +9,6 @@ use openraft::metrics::RaftServerMetrics;
 use tokio::sync::{Notify, watch};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::{Clock, Instant};
-use walrus_metadata::state::DEFAULT_LEASE_LENGTH;
 use walrus_store::Health;
 
 use super::renewal::{Event, Renewal};
@@ -57,8 +56,10 @@ impl Lease {
     }
 
     /// Creates a lease that never expires, for tests.
-    #[cfg_attr(feature = "testing", visibility::make(pub))]
-    pub(crate) fn endless() -> Self {
+    #[cfg(feature = "testing")]
+    pub fn endless() -> Self {
+        use walrus_metadata::state::DEFAULT_LEASE_LENGTH;
+
         let lease = Lease::new(walrus_common::platform::clock::BootClock::shared(), DEFAULT_LEASE_LENGTH);
         lease.extend(Instant(u64::MAX), DEFAULT_LEASE_LENGTH);
         lease

@@ -11,8 +11,7 @@ use walrus_context::metrics::Label;
 use super::wire::Encoding;
 
 /// An API with its supported versions.
-#[cfg_attr(feature = "testing", visibility::make(pub))]
-pub(super) struct Served {
+pub struct Served {
     pub api: Api,
     pub versions: RangeInclusive<i16>,
     /// The first version that uses [`Encoding::Compact`].

@@ -20,7 +20,8 @@ use walrus_common::wall_clock::WallClock;
 use walrus_context::budget::{Ledger, may_grow};
 use walrus_context::connection_number::ConnectionNumber;
 
-pub use self::events::Event;
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+pub(super) use self::events::Event;
 use super::record::{Phase, Record};
 use super::{Statistics, TransactionError};
 

@@ -100,7 +100,7 @@ pub(super) fn named_items(topics: &[ShareTopic], may_renew: bool) -> Items {
 /// A partition that the client fetches from.
 #[derive(Default)]
 #[cfg_attr(feature = "testing", visibility::make(pub))]
-struct Fetched {
+pub(in crate::kafka) struct Fetched {
     /// When the session first saw that another node leads it.
     moved: Option<Instant>,
 }
