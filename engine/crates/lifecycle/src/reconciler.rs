@@ -322,7 +322,7 @@ fn queue_for(log: &Log, owned: &Owned, node_id: NodeId) -> Arc<ReplicaQueue> {
         let queue = Arc::new(ReplicaQueue::new(node_id, log.context().config.write_buffer_bytes));
         let (led, peers) = (Arc::clone(log.led()), log.context().peers.clone());
         let (metadata, shutdown) = (log.context().metadata.clone(), log.context().shutdown.clone());
-        tokio::spawn(Sender { queue: Arc::clone(&queue), led, peers, metadata, shutdown }.run());
+        Sender { queue: Arc::clone(&queue), led, peers, metadata, shutdown }.spawn();
         queue
     });
     Arc::clone(queue)

@@ -12,6 +12,10 @@
 //! [`Log`] owns this node's partitions, their producer tables and the local replicas. Everything that handles each
 //! record or batch is in this crate, which is always fully optimised. It does not decide which segments exist:
 //! `walrus-lifecycle` opens, recovers and deletes them as the metadata says.
+//!
+//! An `async fn` is compiled again in every crate that awaits it, at that crate's optimisation level. Functions that
+//! reach other nodes or the bucket therefore return a boxed future, which is compiled once, here. The allocation is
+//! small beside the request. The local paths of an append and a read are not boxed.
 
 pub mod append;
 mod balance;

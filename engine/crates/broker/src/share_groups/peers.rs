@@ -159,9 +159,12 @@ async fn unless_deposed<T>(response: impl Future<Output = T>, partition: &Partit
 }
 
 /// Responds to another node until it closes the connection.
-pub async fn serve(broker: &Broker, stream: Stream) -> io::Result<()> {
-    let respond = |request, batch: Bytes| async move { Some((answer(broker, &request, &batch).await, Bytes::new())) };
-    service::serve(stream, respond).await
+pub fn serve(broker: &Broker, stream: Stream) -> BoxFuture<'_, io::Result<()>> {
+    Box::pin(async move {
+        let respond =
+            |request, batch: Bytes| async move { Some((answer(broker, &request, &batch).await, Bytes::new())) };
+        service::serve(stream, respond).await
+    })
 }
 
 /// Executes a request on this node. The future is boxed because a copy leads to another request.

@@ -1,5 +1,6 @@
 //! Collects the [`ClusterReport`], without visiting the healthy partitions.
 
+use futures_util::future::BoxFuture;
 use serde::Serialize;
 use walrus_client::protocol::status::{ClusterReport, Contact, Member, NodeReport, Problem, problems};
 use walrus_common::collections::{CollectOrdered, SmallMap};
@@ -41,9 +42,11 @@ pub struct Scraped {
 
 impl Status {
     /// Handles `CLUSTER status`. Fails unless this node can catch up with the metadata.
-    pub async fn verdict(&self, session: &Session) -> Result<Verdict, BrokerError> {
-        self.broker.context.metadata.catch_up().await?;
-        Ok(Verdict::of(self.cluster().await, session))
+    pub fn verdict<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<Verdict, BrokerError>> {
+        Box::pin(async move {
+            self.broker.context.metadata.catch_up().await?;
+            Ok(Verdict::of(self.cluster().await, session))
+        })
     }
 
     /// Asks every node for its report and for the state of its replicas.

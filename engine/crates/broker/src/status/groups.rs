@@ -1,5 +1,6 @@
 //! Computes the lag of Kafka groups, share groups and cursors.
 
+use futures_util::future::BoxFuture;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -150,12 +151,14 @@ impl Status {
     }
 
     /// Handles `GROUPS` without a topic. Fails if a coordinator does not respond, because a group would be missing.
-    pub async fn all_consumer_lags(&self, session: &Session) -> Result<Vec<GroupRow>, BrokerError> {
-        let GroupList { groups, is_complete, .. } = self.all_groups().await;
-        if !is_complete {
-            return Err(BrokerError::not_ready("a group coordinator is unavailable; try again"));
-        }
-        Ok(groups.into_iter().flat_map(|group| group.rows).filter(|row| shows(session, row)).collect())
+    pub fn all_consumer_lags<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<Vec<GroupRow>, BrokerError>> {
+        Box::pin(async move {
+            let GroupList { groups, is_complete, .. } = self.all_groups().await;
+            if !is_complete {
+                return Err(BrokerError::not_ready("a group coordinator is unavailable; try again"));
+            }
+            Ok(groups.into_iter().flat_map(|group| group.rows).filter(|row| shows(session, row)).collect())
+        })
     }
 
     /// Handles `GROUPS` with a topic or a partition.

@@ -1,5 +1,6 @@
 //! What this node knows about itself: its report, its metrics, and whether it is ready.
 
+use futures_util::future::BoxFuture;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
@@ -60,15 +61,17 @@ impl Status {
     }
 
     /// Handles `METRICS`. Omits the topics and groups that `session` may not describe.
-    pub async fn metrics_for(&self, session: &Session) -> NodeMetrics {
-        let mut metrics = self.metrics(self.own_consumer_lags(session, Ages::Omitted).await);
-        if let Some(report) = &mut metrics.broker.report {
-            report.redact(
-                |partition| session.allows(Operation::Describe, topic_of(partition)),
-                |group| session.allows(Operation::Describe, Resource::Group(group)),
-            );
-        }
-        metrics
+    pub fn metrics_for<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, NodeMetrics> {
+        Box::pin(async move {
+            let mut metrics = self.metrics(self.own_consumer_lags(session, Ages::Omitted).await);
+            if let Some(report) = &mut metrics.broker.report {
+                report.redact(
+                    |partition| session.allows(Operation::Describe, topic_of(partition)),
+                    |group| session.allows(Operation::Describe, Resource::Group(group)),
+                );
+            }
+            metrics
+        })
     }
 
     /// Returns the metrics of this node, with these lags of its groups.

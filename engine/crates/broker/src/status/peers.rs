@@ -2,6 +2,7 @@
 //!
 //! Records and the state of replicas need no message here, because the broker already exchanges them.
 
+use futures_util::future::BoxFuture;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -102,12 +103,14 @@ impl Status {
     }
 
     /// Responds to another node until it closes the connection.
-    pub async fn serve(&self, stream: Stream) -> io::Result<()> {
-        service::serve(stream, |request, _| async move {
-            let response = self.answer(request).await;
-            Some((response, Bytes::new()))
+    pub fn serve(&self, stream: Stream) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            service::serve(stream, |request, _| async move {
+                let response = self.answer(request).await;
+                Some((response, Bytes::new()))
+            })
+            .await
         })
-        .await
     }
 
     async fn answer(&self, request: Request) -> Response {

@@ -1,6 +1,7 @@
 //! What other nodes ask a transaction coordinator, over the peer port. Any change to these messages needs a new feature
 //! level.
 
+use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,8 +87,10 @@ impl Call for Verify {
 
 impl Coordinators {
     /// Responds to another node until it closes the connection.
-    pub async fn serve(&self, stream: Stream) -> io::Result<()> {
-        service::serve(stream, |request, _| async move { Some((self.answer(request).await, Bytes::new())) }).await
+    pub fn serve(&self, stream: Stream) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            service::serve(stream, |request, _| async move { Some((self.answer(request).await, Bytes::new())) }).await
+        })
     }
 
     /// Executes a request on this node.

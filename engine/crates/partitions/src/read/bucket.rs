@@ -3,6 +3,7 @@
 //! *Invariant:* only a gap in the metadata makes a reader skip offsets. Whatever is wrong with the bucket gives an
 //! error after which the reader tries the same offset again.
 
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,45 +34,47 @@ const CHUNKS_AHEAD: usize = 3;
 ///
 /// A Kafka consumer gets no records while the chunk is loading, so that it does not delay the other partitions of its
 /// fetch. The end of the load counts as a change of the partition, which ends the consumer's wait.
-pub(super) async fn read(
-    log: &Arc<Log>,
-    partition: &Arc<Partition>,
+pub(super) fn read<'a>(
+    log: &'a Arc<Log>,
+    partition: &'a Arc<Partition>,
     request: ReadRequest,
-) -> Result<Records, SourceError> {
-    let chunks = storage(log).map_err(SourceError::Rejected)?.chunks();
-    let deadline = Instant::now() + READ_TIMEOUT;
-    loop {
-        // Read the change counter before the lookup. Otherwise the load could finish between the lookup and the wait,
-        // and this reader would wait for a change that has already happened.
-        let changes = partition.chain_changes();
-        let Some(offset) = partition.chain().evicted_record(request.offset) else {
-            // The records have just been deleted, which the local source reports.
-            break;
-        };
-        if request.max_records == 0 {
-            return Ok(Records::none(offset));
+) -> BoxFuture<'a, Result<Records, SourceError>> {
+    Box::pin(async move {
+        let chunks = storage(log).map_err(SourceError::Rejected)?.chunks();
+        let deadline = Instant::now() + READ_TIMEOUT;
+        loop {
+            // Read the change counter before the lookup. Otherwise the load could finish between the lookup and the wait,
+            // and this reader would wait for a change that has already happened.
+            let changes = partition.chain_changes();
+            let Some(offset) = partition.chain().evicted_record(request.offset) else {
+                // The records have just been deleted, which the local source reports.
+                break;
+            };
+            if request.max_records == 0 {
+                return Ok(Records::none(offset));
+            }
+            match chunks.find((partition.id, offset), request.max_bytes) {
+                Lookup::Ready(chunk) => match read_chunk(log, partition, chunk, offset, request).await? {
+                    Some(records) => return Ok(records),
+                    None => continue,
+                },
+                Lookup::Failed(_) if injected_bugs::is_on(Bug::BucketErrorSkips) => break,
+                Lookup::Failed(error) => return Err(SourceError::Rejected(error)),
+                Lookup::Missing(wanted) => spawn_load(log, partition, wanted, Need::Now),
+                Lookup::Loading => {}
+            }
+            if request.reader.is_kafka_consumer() {
+                return Ok(Records::none(request.offset));
+            }
+            let changed = partition.wait_for(|_| (partition.chain_changes() != changes).then_some(()));
+            timeout_at(deadline, changed).await.map_err(|_| SourceError::Rejected(timed_out()))?;
         }
-        match chunks.find((partition.id, offset), request.max_bytes) {
-            Lookup::Ready(chunk) => match read_chunk(log, partition, chunk, offset, request).await? {
-                Some(records) => return Ok(records),
-                None => continue,
-            },
-            Lookup::Failed(_) if injected_bugs::is_on(Bug::BucketErrorSkips) => break,
-            Lookup::Failed(error) => return Err(SourceError::Rejected(error)),
-            Lookup::Missing(wanted) => spawn_load(log, partition, wanted, Need::Now),
-            Lookup::Loading => {}
+        let mut offset = request.offset;
+        if injected_bugs::is_on(Bug::BucketErrorSkips) {
+            offset = offset.max(partition.chain().segments[0].base_offset);
         }
-        if request.reader.is_kafka_consumer() {
-            return Ok(Records::none(request.offset));
-        }
-        let changed = partition.wait_for(|_| (partition.chain_changes() != changes).then_some(()));
-        timeout_at(deadline, changed).await.map_err(|_| SourceError::Rejected(timed_out()))?;
-    }
-    let mut offset = request.offset;
-    if injected_bugs::is_on(Bug::BucketErrorSkips) {
-        offset = offset.max(partition.chain().segments[0].base_offset);
-    }
-    local::read(&log.reads, partition, ReadRequest { offset, ..request }).await
+        local::read(&log.reads, partition, ReadRequest { offset, ..request }).await
+    })
 }
 
 /// Returns the records from `offset` on. Returns `None`, and drops the chunk, if the first of them is corrupt.
@@ -231,26 +234,40 @@ fn holder(listing: &Listing, offset: Offset) -> Result<SegmentObject, BucketErro
 }
 
 /// Returns the segments of a partition's manifest. Fails with a retriable error if the bucket does not respond in time.
-pub async fn listing(log: &Log, partition: &Partition, offloaded: &Offloaded) -> Result<Arc<Listing>, BrokerError> {
-    Ok(timeout(READ_TIMEOUT, storage(log)?.listing(partition.id, offloaded)).await.map_err(|_| timed_out())??)
+pub fn listing<'a>(
+    log: &'a Log,
+    partition: &'a Partition,
+    offloaded: &'a Offloaded,
+) -> BoxFuture<'a, Result<Arc<Listing>, BrokerError>> {
+    Box::pin(async move {
+        Ok(timeout(READ_TIMEOUT, storage(log)?.listing(partition.id, offloaded)).await.map_err(|_| timed_out())??)
+    })
 }
 
 /// Returns the evicted segment that has the record at `offset`.
-pub(crate) async fn segment_at(log: &Log, partition: &Partition, offset: Offset) -> Result<SegmentObject, BrokerError> {
-    let removed = || BrokerError::not_ready("the records were just removed; try again");
-    let offloaded = partition.chain().evicted.as_ref().map(|evicted| evicted.manifest).ok_or_else(removed)?;
-    holder(&*listing(log, partition, &offloaded).await?, offset).map_err(|_| removed())
+pub(crate) fn segment_at<'a>(
+    log: &'a Log,
+    partition: &'a Partition,
+    offset: Offset,
+) -> BoxFuture<'a, Result<SegmentObject, BrokerError>> {
+    Box::pin(async move {
+        let removed = || BrokerError::not_ready("the records were just removed; try again");
+        let offloaded = partition.chain().evicted.as_ref().map(|evicted| evicted.manifest).ok_or_else(removed)?;
+        holder(&*listing(log, partition, &offloaded).await?, offset).map_err(|_| removed())
+    })
 }
 
 /// Returns the summary of a segment, or `None` unless it is evicted and the bucket returns the summary in time.
-pub(super) async fn summary(log: &Log, partition: &Partition, uid: SegmentUid) -> Option<Summary> {
-    let offloaded = {
-        let chain = partition.chain();
-        chain.evicted.as_ref().filter(|_| uid.position() < chain.segments[0].number)?.manifest
-    };
-    let segment = listing(log, partition, &offloaded).await.ok()?.copy_of(uid)?;
-    let trailer = timeout(READ_TIMEOUT, storage(log).ok()?.trailer(partition.id, &segment)).await;
-    Some(trailer.ok()?.ok()?.summary())
+pub(super) fn summary<'a>(log: &'a Log, partition: &'a Partition, uid: SegmentUid) -> BoxFuture<'a, Option<Summary>> {
+    Box::pin(async move {
+        let offloaded = {
+            let chain = partition.chain();
+            chain.evicted.as_ref().filter(|_| uid.position() < chain.segments[0].number)?.manifest
+        };
+        let segment = listing(log, partition, &offloaded).await.ok()?.copy_of(uid)?;
+        let trailer = timeout(READ_TIMEOUT, storage(log).ok()?.trailer(partition.id, &segment)).await;
+        Some(trailer.ok()?.ok()?.summary())
+    })
 }
 
 fn storage(log: &Log) -> Result<&RemoteStorage, BrokerError> {

@@ -222,13 +222,13 @@ async fn read_sources(
         Err(SourceError::Elsewhere { sealed: Some(number), rejection })
             if request.reader != Reader::Forwarded || partition.is_transactional() =>
         {
-            Box::pin(peer::read(log, partition, number, request, rejection)).await
+            peer::read(log, partition, number, request, rejection).await
         }
         result => result,
     };
     match result {
         // Checking afterwards also covers a segment that was evicted during the read.
-        Err(_) if partition.is_evicted(request.offset) => Box::pin(bucket::read(log, partition, request)).await,
+        Err(_) if partition.is_evicted(request.offset) => bucket::read(log, partition, request).await,
         result => result,
     }
 }

@@ -1,5 +1,6 @@
 //! Reads the records and summaries of sealed segments from other nodes.
 
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,32 +27,34 @@ const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reads the sealed segment `number` from another node. If compaction has replaced the segment since, reads the new
 /// file. The other node must have applied the same swaps as this one, so the records match this node's chain.
-pub(super) async fn read(
-    log: &Arc<Log>,
-    partition: &Partition,
+pub(super) fn read<'a>(
+    log: &'a Arc<Log>,
+    partition: &'a Partition,
     number: u64,
     request: ReadRequest,
     rejection: BrokerError,
-) -> Result<Records, SourceError> {
-    let locate = || {
-        let (uid, swaps) = {
-            let chain = partition.chain();
-            // A merged segment has the number of its first input.
-            let index = chain.segments.partition_point(|entry| entry.number <= number).saturating_sub(1);
-            (chain.segments[index].uid(partition.id), chain.swaps)
+) -> BoxFuture<'a, Result<Records, SourceError>> {
+    Box::pin(async move {
+        let locate = || {
+            let (uid, swaps) = {
+                let chain = partition.chain();
+                // A merged segment has the number of its first input.
+                let index = chain.segments.partition_point(|entry| entry.number <= number).saturating_sub(1);
+                (chain.segments[index].uid(partition.id), chain.swaps)
+            };
+            (uid, swaps, replicas_of(log, uid))
         };
-        (uid, swaps, replicas_of(log, uid))
-    };
-    let mut tried = locate();
-    let mut read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
-    // The replica may just have moved to another node, or compaction may have replaced a file.
-    while read.is_none() && log.context.lease.is_valid() && log.catch_up().await.is_ok() {
-        if std::mem::replace(&mut tried, locate()) == tried {
-            break;
+        let mut tried = locate();
+        let mut read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
+        // The replica may just have moved to another node, or compaction may have replaced a file.
+        while read.is_none() && log.context.lease.is_valid() && log.catch_up().await.is_ok() {
+            if std::mem::replace(&mut tried, locate()) == tried {
+                break;
+            }
+            read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
         }
-        read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
-    }
-    read.ok_or(SourceError::Rejected(rejection))
+        read.ok_or(SourceError::Rejected(rejection))
+    })
 }
 
 /// Returns the nodes in a segment's replica set.
@@ -124,45 +127,49 @@ pub enum Needs {
 
 /// Returns a summary of a segment's first `count` records from any replica, or from the bucket if it is evicted.
 /// If none that responds has one, the result describes fewer records or none, and the caller must read the rest.
-pub async fn summary_anywhere(
-    log: &Arc<Log>,
-    partition: &Partition,
+pub fn summary_anywhere<'a>(
+    log: &'a Arc<Log>,
+    partition: &'a Partition,
     uid: SegmentUid,
     count: u64,
     needs: Needs,
-) -> Summary {
-    let usable = |mut summary: Summary| {
-        summary.cut(count);
-        if needs == Needs::Producers && summary.producer_batches().is_none() { Summary::default() } else { summary }
-    };
-    let mut best = usable(partition.summary(uid).await);
-    let index = *log.context.metadata.applied().borrow();
-    let mut has_source = partition.segment(uid).is_some();
-    // The first pass asks only responsive nodes, with a short timeout. The second waits for slow nodes, but only if no
-    // replica has been found. Otherwise the caller can read the records from that replica instead of waiting for a
-    // summary.
-    for may_wait in [false, true] {
-        for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.context.config.node_id) {
-            if best.end() == count || if may_wait { has_source } else { log.is_unresponsive(node_id) } {
-                continue;
-            }
-            let (nothing, timeout) = (Bytes::new(), if may_wait { Duration::MAX } else { FIRST_READ_TIMEOUT });
-            let asked = call(log, node_id, ReplicaRequest::Summary { uid, index }, &nothing);
-            match tokio::time::timeout(timeout, asked).await {
-                Ok(Ok((ReplicaResponse::Summary, encoded))) => {
-                    has_source = true;
-                    best =
-                        Summary::decode(&encoded).map(usable).filter(|found| found.end() > best.end()).unwrap_or(best);
+) -> BoxFuture<'a, Summary> {
+    Box::pin(async move {
+        let usable = |mut summary: Summary| {
+            summary.cut(count);
+            if needs == Needs::Producers && summary.producer_batches().is_none() { Summary::default() } else { summary }
+        };
+        let mut best = usable(partition.summary(uid).await);
+        let index = *log.context.metadata.applied().borrow();
+        let mut has_source = partition.segment(uid).is_some();
+        // The first pass asks only responsive nodes, with a short timeout. The second waits for slow nodes, but only if no
+        // replica has been found. Otherwise the caller can read the records from that replica instead of waiting for a
+        // summary.
+        for may_wait in [false, true] {
+            for node_id in replicas_of(log, uid).into_iter().filter(|node_id| *node_id != log.context.config.node_id) {
+                if best.end() == count || if may_wait { has_source } else { log.is_unresponsive(node_id) } {
+                    continue;
                 }
-                Ok(_) => {}
-                Err(_) => log.liveness.record(node_id, false),
+                let (nothing, timeout) = (Bytes::new(), if may_wait { Duration::MAX } else { FIRST_READ_TIMEOUT });
+                let asked = call(log, node_id, ReplicaRequest::Summary { uid, index }, &nothing);
+                match tokio::time::timeout(timeout, asked).await {
+                    Ok(Ok((ReplicaResponse::Summary, encoded))) => {
+                        has_source = true;
+                        best = Summary::decode(&encoded)
+                            .map(usable)
+                            .filter(|found| found.end() > best.end())
+                            .unwrap_or(best);
+                    }
+                    Ok(_) => {}
+                    Err(_) => log.liveness.record(node_id, false),
+                }
             }
         }
-    }
-    if best.end() < count
-        && let Some(summary) = Box::pin(bucket::summary(log, partition, uid)).await
-    {
-        return usable(summary);
-    }
-    best
+        if best.end() < count
+            && let Some(summary) = bucket::summary(log, partition, uid).await
+        {
+            return usable(summary);
+        }
+        best
+    })
 }

@@ -46,8 +46,14 @@ pub struct Sender {
 }
 
 impl Sender {
+    /// Starts the sender's task. It is spawned here so that it is compiled and optimised in this crate, and not in the
+    /// caller's.
+    pub fn spawn(self) {
+        tokio::spawn(self.run());
+    }
+
     /// Serves the stream, reconnecting as needed, until the broker stops.
-    pub async fn run(self) {
+    pub(super) async fn run(self) {
         let stopping = self.shutdown.stopping();
         tokio::pin!(stopping);
         let mut pause = RECONNECT_MIN;

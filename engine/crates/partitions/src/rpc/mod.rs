@@ -6,6 +6,7 @@ pub mod messages;
 pub(crate) mod report;
 pub mod transactions;
 
+use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,20 +60,22 @@ impl Service for ReplicaRequest {
 }
 
 /// Sends a request to a node and waits for the response. A request to this node is handled directly.
-pub async fn call(
-    log: &Arc<Log>,
+pub fn call<'a>(
+    log: &'a Arc<Log>,
     node_id: NodeId,
     call: ReplicaRequest,
-    batches: &Bytes,
-) -> io::Result<(ReplicaResponse, Bytes)> {
-    if node_id == log.context.config.node_id {
-        return Ok(answer(log, call, batches).await);
-    }
-    // A completed handshake shows that the node is reachable, even if its response is slow.
-    let connected = || log.liveness.record(node_id, true);
-    let answer = log.context.services.call_idempotent(node_id, &call, batches, connected).await;
-    log.liveness.record(node_id, answer.is_ok());
-    answer
+    batches: &'a Bytes,
+) -> BoxFuture<'a, io::Result<(ReplicaResponse, Bytes)>> {
+    Box::pin(async move {
+        if node_id == log.context.config.node_id {
+            return Ok(answer(log, call, batches).await);
+        }
+        // A completed handshake shows that the node is reachable, even if its response is slow.
+        let connected = || log.liveness.record(node_id, true);
+        let answer = log.context.services.call_idempotent(node_id, &call, batches, connected).await;
+        log.liveness.record(node_id, answer.is_ok());
+        answer
+    })
 }
 
 /// Returns the nodes that an operator has declared dead and that have also been unreachable for a long time. Records
@@ -86,16 +89,18 @@ pub fn declared_dead(log: &Log) -> Vec<NodeId> {
 }
 
 /// Serves the requests of one connection.
-pub async fn serve(log: &Arc<Log>, stream: Stream) -> io::Result<()> {
-    let respond = |call, batches| async move {
-        if matches!(call, ReplicaRequest::Ping | ReplicaRequest::Lag) && log.context.lease.is_isolated() {
-            // An isolated node rejects clients, so it does not reply to these two requests. The caller then leaves it
-            // out of the brokers that it lists to clients.
-            return None;
-        }
-        Some(answer(log, call, &batches).await)
-    };
-    service::serve(stream, respond).await
+pub fn serve(log: &Arc<Log>, stream: Stream) -> BoxFuture<'_, io::Result<()>> {
+    Box::pin(async move {
+        let respond = |call, batches| async move {
+            if matches!(call, ReplicaRequest::Ping | ReplicaRequest::Lag) && log.context.lease.is_isolated() {
+                // An isolated node rejects clients, so it does not reply to these two requests. The caller then leaves it
+                // out of the brokers that it lists to clients.
+                return None;
+            }
+            Some(answer(log, call, &batches).await)
+        };
+        service::serve(stream, respond).await
+    })
 }
 
 #[cfg_attr(feature = "testing", visibility::make(pub))]

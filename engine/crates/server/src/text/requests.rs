@@ -121,7 +121,7 @@ async fn dispatch(
         Request::Leave { node_id, lost } => {
             return broker.decommission(node_id, lost).await.map(|()| BrokerResponse::Done);
         }
-        Request::ClusterStatus => return Ok(BrokerResponse::json(&Box::pin(status.verdict(session)).await?)),
+        Request::ClusterStatus => return Ok(BrokerResponse::json(&status.verdict(session).await?)),
         Request::ClusterAcceptLoss => {
             let mut accepted = Box::pin(broker.accept_losses()).await?;
             accepted.retain(|partition| shows(topic_of(partition)));
@@ -137,14 +137,14 @@ async fn dispatch(
         Request::ClusterUpgrade { level } => {
             return broker.raise_level(level).await.map(|json| BrokerResponse::json(&json));
         }
-        Request::Metrics => return Ok(BrokerResponse::json(&Box::pin(status.metrics_for(session)).await)),
+        Request::Metrics => return Ok(BrokerResponse::json(&status.metrics_for(session).await)),
         Request::Topics => {
             // Serialize the rows directly, because a `serde_json::Value` for 100,000 rows would take hundreds of
             // megabytes.
             let json = serde_json::to_vec(&Box::pin(status.partitions(session)).await).unwrap_or_default();
             return Ok(BrokerResponse::Json(json.into()));
         }
-        Request::AllGroups => return Ok(BrokerResponse::json(&Box::pin(status.all_consumer_lags(session)).await?)),
+        Request::AllGroups => return Ok(BrokerResponse::json(&status.all_consumer_lags(session).await?)),
         Request::Get { topic, group } => BrokerRequest::Next { topic, group: group.unwrap_or(SHARED_GROUP) },
         Request::Seek { topic, group, to } => BrokerRequest::Seek { topic, group, to },
         Request::DeleteGroup { topic, group } => BrokerRequest::DeleteGroup { topic, group },

@@ -7,6 +7,7 @@
 mod indexes;
 mod walk;
 
+use futures_util::future::BoxFuture;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -123,32 +124,34 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
 /// this node cannot decide. Fails with a retriable error if an index or the leader is unavailable. The result holds
 /// only for records that were read from the same files: see [`Partition::swaps`].
 #[cfg_attr(feature = "testing", visibility::make(pub))]
-pub(crate) async fn outcomes(
-    log: &Arc<Log>,
-    partition: &Arc<Partition>,
+pub(crate) fn outcomes<'a>(
+    log: &'a Arc<Log>,
+    partition: &'a Arc<Partition>,
     range: Range<Offset>,
-) -> Result<Outcomes, BrokerError> {
-    let here = outcomes_here(log, partition, range.clone()).await?;
-    match partition.route() {
-        Route::Node(leader) if here.stable_end == range.start && !range.is_empty() => {
-            let swaps = partition.swaps();
-            let index = *log.context.metadata.applied().borrow();
-            let request =
-                Request::Outcomes { partition_id: partition.id, from: range.start, to: range.end, index, swaps };
-            match log.context.services.call(leader, &request).await {
-                Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
-                response => {
-                    // The leader refuses to answer if it has applied a compaction swap that this node has not. Catch up
-                    // with the metadata, so that the caller's next attempt uses the same files as the leader.
-                    if response.is_ok() && log.context.lease.is_valid() {
-                        log.catch_up().await?;
+) -> BoxFuture<'a, Result<Outcomes, BrokerError>> {
+    Box::pin(async move {
+        let here = outcomes_here(log, partition, range.clone()).await?;
+        match partition.route() {
+            Route::Node(leader) if here.stable_end == range.start && !range.is_empty() => {
+                let swaps = partition.swaps();
+                let index = *log.context.metadata.applied().borrow();
+                let request =
+                    Request::Outcomes { partition_id: partition.id, from: range.start, to: range.end, index, swaps };
+                match log.context.services.call(leader, &request).await {
+                    Ok(Response::Outcomes(outcomes)) => Ok(outcomes),
+                    response => {
+                        // The leader refuses to answer if it has applied a compaction swap that this node has not. Catch up
+                        // with the metadata, so that the caller's next attempt uses the same files as the leader.
+                        if response.is_ok() && log.context.lease.is_valid() {
+                            log.catch_up().await?;
+                        }
+                        Err(BrokerError::not_ready("the partition's leader is unavailable; try again"))
                     }
-                    Err(BrokerError::not_ready("the partition's leader is unavailable; try again"))
                 }
             }
+            _ => Ok(here),
         }
-        _ => Ok(here),
-    }
+    })
 }
 
 /// Returns the outcomes of the records in `range`, as far as this node can decide them. The range must start at a
@@ -199,7 +202,7 @@ pub(crate) async fn outcomes_here(
         let segment = if let Some(segment) = segment {
             segment
         } else {
-            let object = Box::pin(bucket::segment_at(log, partition, offset)).await?;
+            let object = bucket::segment_at(log, partition, offset).await?;
             Sealed { uid: object.uid(partition.id), base_offset: object.base_offset, count: object.count }
         };
         walk.add_segment(&*indexes::load(log, partition, segment).await?, segment.base_offset, segment.count);
