@@ -19,7 +19,7 @@ fn a_cluster_at_level_3_is_refused_until_the_previous_release_has_raised_it() {
 
     let previous = Broker::start_in(dir.path(), &["--test-levels", "3-4"]);
     let reply = RawClient::connect(previous.address).call("CLUSTER upgrade");
-    assert!(reply.starts_with("OK"), "{reply}");
+    assert_eq!(reply, r#"{"level":4,"previous_level":3}"#);
     drop(previous);
     let broker = Broker::start_in(dir.path(), &[]);
     assert_eq!(RawClient::connect(broker.address).call("REGISTER t"), "OK");
