@@ -157,6 +157,7 @@ const CONTENT_ATOMIC: u8 = 1;
 const CONTENT_BATCH: u8 = 2;
 
 /// Encodes a [`ForwardedGroup`] of records.
+#[cfg_attr(feature = "testing", visibility::make(pub))]
 pub(crate) fn put_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, take: SplitPolicy, records: &[&[u8]]) {
     put_content(out, partition, at, if take == SplitPolicy::AllOrNone { CONTENT_ATOMIC } else { 0 }, records);
 }

@@ -153,7 +153,7 @@ pub async fn run(log: Arc<Log>) {
         }
     }
     log.context().metadata.view(|state| {
-        log.incomplete_segments().initialize(state, log.local_replica(), log.context().metadata.incarnation_id())
+        log.incomplete_segments().initialize(state, log.local_replica(), log.context().metadata.incarnation_id());
     });
     let limits = Arc::new(Limits::new(log.context().config.repair_bytes_per_second));
     let mut memory = RepairState::default();

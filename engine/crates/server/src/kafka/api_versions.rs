@@ -15,6 +15,8 @@ pub const LEVEL_FEATURE: &str = "metadata.version";
 /// The other features, each with its only version. Clients use transaction version 2 (KIP-890) once they see it.
 pub const FIXED_FEATURES: [(&str, i16); 2] = [("transaction.version", 2), ("share.version", 1)];
 
+/// The handler for a client that has logged in.
+#[expect(clippy::unused_async, reason = "all handlers are async")]
 pub async fn api_versions<'a>(
     context: &RequestContext<'_>,
     request: ApiVersionsRequest<'a>,

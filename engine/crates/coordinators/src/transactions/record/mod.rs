@@ -214,6 +214,7 @@ impl Record {
 
     /// Aborts the ongoing transaction without the producer's knowledge. The epoch rises, or else the producer's further
     /// writes would form a new transaction, and it would commit only that part.
+    #[must_use]
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(super) fn abort_by_force(&self) -> Record {
         assert_eq!(self.phase, Phase::Ongoing, "only an ongoing transaction can be aborted");
@@ -239,6 +240,7 @@ impl Record {
     }
 
     /// Returns the record after all markers are committed.
+    #[must_use]
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(super) fn complete(&self) -> Record {
         let marker = self.marker().expect("only a decided transaction has markers");
