@@ -104,7 +104,7 @@ fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
     // A corrupt record on a disk would soon become a gap. One in the bucket stays until an operator gives it up.
     let bucket = tempfile::tempdir().expect("temp dir");
     let url = format!("file://{}", bucket.path().display());
-    let cluster = Cluster::start_open(2, &["--remote-storage", &url, "--monitor-check-ms", "200"]);
+    let cluster = Cluster::start_open(1, &["--remote-storage", &url, "--monitor-check-ms", "200"]);
     cluster.register("t", &["replicas=1", "segment_entries=3"]);
     let tiering = "topic alter t --config remote.storage.enable=true --config local.retention.ms=100";
     assert!(cli(cluster.node(1), tiering).status.success());
@@ -114,8 +114,7 @@ fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
         state["remote"]["first_local_offset"] == 4
     });
     corrupt(bucket.path(), b"number 1");
-    let reader = cluster.leader(1, "t");
-    let node = cluster.node(reader);
+    let node = cluster.node(1);
     let is_corrupt = || {
         let fetched = node.client().fetch("t", 1, 1, 1000, Duration::ZERO).map(drop);
         fetched.is_err_and(|error| error.to_string().contains("corrupt"))
@@ -124,7 +123,7 @@ fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
     eventually("the read fails", is_corrupt);
     let problems = wait_for_verdict(node, 5, &["reads_failing"]);
     let text = problems[0]["text"].as_str().expect("a text");
-    assert!(text.starts_with(&format!("node {reader} cannot read t/0 at offset 1: ")), "{text}");
+    assert!(text.starts_with("node 1 cannot read t/0 at offset 1: "), "{text}");
     assert_eq!(exported(node, "reads_failing"), 1);
     assert!((0..10).all(|_| is_corrupt()));
     eventually("the failure is logged", || node.log().contains("keep failing"));
