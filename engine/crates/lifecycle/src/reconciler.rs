@@ -42,6 +42,8 @@ use super::{chain_update, reconfigure, recovery, removal, retention};
 const OPENERS: usize = 8;
 /// Delay before this node requests recovery of a segment that it cannot lead.
 const DECLINE_PAUSE: Duration = Duration::from_millis(500);
+/// How often the partitions that wait for a slow pass are recorded as failing.
+const SLOW_PASS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the reconciler keeps between its passes.
 #[derive(Default)]
@@ -108,16 +110,23 @@ pub async fn run(log: Arc<Log>) {
     let owned = Arc::new(Owned::default());
     loop {
         let index = *applied.borrow_and_update();
+        let reconciled = seen.partitions;
         let changes = log.context().metadata.view(|state| changes(state, &mut seen));
         if !changes.partitions.is_empty() || !changes.gone.is_empty() {
             let reconciling = Arc::clone(&log);
             let owned = Arc::clone(&owned);
             let runtime = tokio::runtime::Handle::current();
-            let pass = exec::spawn_blocking(move || {
+            let mut pass = exec::spawn_blocking(move || {
                 let _entered = runtime.enter();
                 reconcile(&reconciling, &owned, changes);
             });
-            if pass.await.is_err() {
+            let outcome = loop {
+                match tokio::time::timeout(SLOW_PASS_INTERVAL, &mut pass).await {
+                    Ok(outcome) => break outcome,
+                    Err(_) => report_pending_takeovers(&log, reconciled),
+                }
+            };
+            if outcome.is_err() {
                 tracing::error!("failed to apply a metadata change");
                 // The pass panicked, so any chain may be only partly updated. Forget the versions, so that the next
                 // change of a partition passes its whole chain instead of the difference from this pass.
@@ -128,6 +137,25 @@ pub async fn run(log: Arc<Log>) {
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
             () = &mut stopped => return,
+        }
+    }
+}
+
+/// Records a failed write for each partition that the metadata has given to this node since `reconciled`, but whose
+/// writers this node still redirects.
+///
+/// If a pass hangs on the disk, the previous leader sends writers here, and this node sends them back. Neither counts a
+/// redirect as a failure, so the cluster would look healthy although the partition accepts no records.
+fn report_pending_takeovers(log: &Log, mut reconciled: PartitionsVersion) {
+    let assigned: Vec<PartitionId> = log.context().metadata.view(|state| {
+        let is_mine = |info: &PartitionInfo| info.last().leader == log.context().config.node_id;
+        let changed = state.partitions.changed_since(&mut reconciled, [].iter());
+        changed.into_iter().filter(|id| state.partition_by_id(*id).is_some_and(is_mine)).collect()
+    });
+    for partition in assigned.into_iter().filter_map(|id| log.partitions().by_id(id)) {
+        let redirects = matches!(partition.chain().writing, AppendState::Elsewhere(_));
+        if redirects {
+            log.failed_write(&partition, &"its new leader is still applying metadata changes; check that node's disk");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of `walrus-lifecycle`.
 
 mod offload;
+mod reconciler;
 mod reconfigure;
 mod recovery;
 mod removal;

@@ -220,7 +220,7 @@ impl Log {
 
     /// Records a failure that affects all appends to the partition. Any later commit proves that it has ended.
     #[cold]
-    fn failed_write(&self, partition: &Partition, error: &dyn Display) {
+    pub fn failed_write(&self, partition: &Partition, error: &dyn Display) {
         let high_watermark = Some(partition.offsets().high_watermark);
         self.failures.record(partition, Attempt::Write { high_watermark }, error);
     }
