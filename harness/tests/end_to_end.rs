@@ -276,7 +276,7 @@ fn a_baseline_runs_beside_this_build_and_one_pair_is_inconclusive() {
     // Each of the baseline's two rows was killed and restarted.
     assert_eq!(read(&log).matches("--data-dir").count(), 4);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(text.contains("1 of 9 pairs: too few to tell"), "{text}");
+    assert!(text.contains("Walrus ÷ Baseline") && text.contains("(1 run)"), "{text}");
     assert_eq!(output.status.code(), Some(1));
 }
 

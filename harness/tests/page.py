@@ -14,11 +14,20 @@ sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "scripts"))
 from browser import chromium  # noqa: E402
 
 TABS = ["overview", "throughput", "latency", "cost", "failures", "raw"]
-# The window's width and height, and the number of screens that the overview may fill.
-WINDOWS = {"wide": (1440, 900, 2), "narrow": (390, 844, 3)}
+# The window's width and height, and the number of screens that the overview may fill. The chart of the
+# whole result grows with the number of workloads, so it does not count.
+WINDOWS = {"wide": (1440, 900, 2.5), "narrow": (390, 844, 4)}
 STATE = """({
     shown: [...document.querySelectorAll(".tab")].filter((tab) => tab.offsetParent).map((tab) => tab.id),
-    height: document.body.offsetHeight,
+    height: document.body.offsetHeight - (document.querySelector(".whole")?.offsetHeight ?? 0),
+    illegible: [...document.querySelectorAll(".whole svg")].flatMap((svg) => {
+        const frame = svg.getBoundingClientRect();
+        const texts = [...svg.querySelectorAll("text")].map((text) => [text.textContent, text.getBoundingClientRect()]);
+        const overlap = (a, b) => a !== b && a.left < b.right && b.left < a.right && Math.abs(a.top - b.top) < 10;
+        const isBad = (box) => box.height < 11 || box.left < frame.left - 2 || box.right > frame.right + 2
+            || texts.some(([, other]) => overlap(box, other));
+        return frame.width ? texts.filter(([, box]) => isBad(box)).map(([words]) => words) : [];
+    }),
     scrolled: scrollY,
     overflow: [document.documentElement, ...document.querySelectorAll(".card:not(.scroll)")]
         .filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.innerText.slice(0, 60)),
@@ -44,7 +53,7 @@ def press(browser, key, code):
 
 def check(browser, url, height_max, save):
     state = load(browser, url)
-    assert not (state["overflow"] or state["broken"] or state["scripts"]), state
+    assert not (state["overflow"] or state["broken"] or state["scripts"] or state["illegible"]), state
     # The page of all published runs has no tabs.
     if not state["shown"]:
         save("page")

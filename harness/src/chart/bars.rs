@@ -4,7 +4,6 @@ use plotters::prelude::*;
 
 use super::canvas::{Area, Drawn, bold, mesh, plain, take, write_at_right};
 use super::{Bar, Figure, Section, Tone};
-use crate::results::measure::Footnotes;
 
 /// Heights in pixels: of a section's heading, of a bar with the space around it, and of the axis.
 const HEADING: u32 = 38;
@@ -12,7 +11,7 @@ const ROW: u32 = 42;
 const AXIS: u32 = 24;
 /// Widths in pixels: of the names before the bars, and of the values after the longest one.
 const NAMES: u32 = 206;
-const VALUES: u32 = 276;
+const VALUES: u32 = 200;
 /// The share of its row that a bar fills.
 const THICKNESS: f64 = 0.62;
 /// The least length of a bar as a share of the axis, so that a value of zero still shows its system's colour.
@@ -22,8 +21,8 @@ pub(super) fn height(figure: &Figure) -> u32 {
     figure.sections.iter().map(|section| HEADING + ROW * section.bars.len() as u32).sum::<u32>() + AXIS
 }
 
-/// Draws the sections, and adds the footnotes of their caveats to `notes`.
-pub(super) fn draw(area: &Area<'_>, figure: &Figure, notes: &mut Footnotes) -> Drawn {
+/// Draws the sections.
+pub(super) fn draw(area: &Area<'_>, figure: &Figure) -> Drawn {
     let mut rest = area.clone();
     for (place, section) in figure.sections.iter().enumerate() {
         heading(&take(&mut rest, HEADING), section)?;
@@ -33,7 +32,7 @@ pub(super) fn draw(area: &Area<'_>, figure: &Figure, notes: &mut Footnotes) -> D
             rows.draw_text(&bar.name, &bold(14, Tone::INK), (0, middle - 8))?;
             rows.draw_text(&bar.variant, &plain(12, Tone::MUTED), (0, middle + 9))?;
         }
-        chart(&rows, figure, &section.bars, axis, notes)?;
+        chart(&rows, figure, &section.bars, axis)?;
     }
     Ok(())
 }
@@ -43,12 +42,12 @@ fn heading(area: &Area<'_>, section: &Section) -> Drawn {
     area.draw(&Rectangle::new([(0, 7), (width, 8)], Tone::RULE.rgb().filled()))?;
     area.draw_text(&section.title, &bold(13, Tone::MUTED), (0, 25))?;
     let Some((label, ratio)) = &section.ratio else { return Ok(()) };
-    let words = format!("{label} = {}, {}", ratio.text, ratio.standing);
-    write_at_right(area, 25, &words, &bold(13, Tone::of_standing(ratio.standing)))
+    let words = format!("{label} = {ratio}");
+    write_at_right(area, 25, &words, &bold(13, Tone::of_verdict(ratio.verdict)))
 }
 
 /// Draws bars with their ranges and values. `axis` is the height of the axis, or 0 for none.
-fn chart(area: &Area<'_>, figure: &Figure, bars: &[Bar], axis: u32, notes: &mut Footnotes) -> Drawn {
+fn chart(area: &Area<'_>, figure: &Figure, bars: &[Bar], axis: u32) -> Drawn {
     let scale = figure.scale();
     let mut chart = ChartBuilder::on(area)
         .margin_left(NAMES)
@@ -70,15 +69,9 @@ fn chart(area: &Area<'_>, figure: &Figure, bars: &[Bar], axis: u32, notes: &mut 
         PathElement::new([(spread.min, y), (spread.max, y)], Tone::INK.rgb().mix(0.6).stroke_width(2))
     }))?;
     for (y, Bar { reading, .. }) in rows() {
-        let value_style = bold(14, Tone::INK);
-        // The viewer chooses the font, which may be wider than the estimate.
-        let value_width = area.estimate_text_size(&reading.text, &value_style)?.0 as i32 * 21 / 20 + 8;
-        let badges: Vec<String> =
-            reading.caveats.iter().map(|caveat| format!("{} [{}]", caveat.badge, notes.number(*caveat))).collect();
         let value_y = if reading.detail.is_empty() { 0 } else { -7 };
         chart.draw_series([EmptyElement::at((reading.spread.max, y))
-            + Text::new(reading.text.clone(), (12, value_y), value_style)
-            + Text::new(badges.join(", "), (20 + value_width, value_y + 1), plain(12, Tone::CAVEAT))
+            + Text::new(reading.text.clone(), (12, value_y), bold(14, Tone::INK))
             + Text::new(reading.detail.clone(), (12, 9), plain(12, Tone::MUTED))])?;
     }
     Ok(())

@@ -10,7 +10,7 @@ use super::Tone;
 
 /// A rectangle of an image, with coordinates in pixels.
 pub(super) type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
-pub(super) type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
+pub(super) type Drawn<T = ()> = Result<T, DrawingAreaErrorKind<std::io::Error>>;
 
 /// `plotters` divides a font's size by this to get the size in SVG.
 const FONT_UNITS_PER_PIXEL: f64 = 1.24;

@@ -5,11 +5,13 @@
 //!                               └─▶ svg.rs ──▶ PNG   a standalone image in charts/
 //! ```
 //!
-//! `bars` and `plots` draw with `plotters`, which owns the scales, ticks and axes.
+//! `bars` and `plots` draw with `plotters`, which owns the scales, ticks and axes. `overview` is the one chart of
+//! another kind: it has the ratios of the whole run.
 
 mod bars;
 mod canvas;
 pub mod growth;
+pub mod overview;
 mod palette;
 mod plots;
 #[cfg(feature = "png")]
@@ -19,6 +21,7 @@ pub mod svg;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use self::overview::Overview;
 pub use self::palette::{Tone, style_sheet};
 use crate::results::ReportError;
 use crate::results::measure::Reading;
@@ -28,6 +31,8 @@ use crate::results::verdict::Ratio;
 pub const CHART_DIR: &str = "charts";
 /// File name of the first chart, without its extension.
 pub const FIRST: &str = "writes-per-second";
+/// The same for the chart of the whole result.
+pub const OVERVIEW: &str = "overview";
 
 /// A chart of one measure under one load.
 #[derive(Debug, Clone)]
@@ -109,9 +114,25 @@ impl Figure {
     }
 }
 
-/// Replaces the contents of `dir/charts` with an SVG of each figure. With the `png` feature, the first chart is also
+/// Breaks text between words into lines of at most `width` characters. A longer word gets a line of its own.
+pub fn wrap(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => *line += &format!(" {word}"),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+/// Replaces the contents of `dir/charts` with an SVG of each chart. With the `png` feature, the first chart is also
 /// written as PNG. Returns the files written.
-pub fn write<'f>(figures: impl Iterator<Item = &'f Figure>, dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
+pub fn write<'f>(
+    figures: impl Iterator<Item = &'f Figure>,
+    overview: Option<&Overview>,
+    dir: &Path,
+) -> Result<Vec<PathBuf>, ReportError> {
     let dir = dir.join(CHART_DIR);
     fs::create_dir_all(&dir).map_err(ReportError::io(&dir))?;
     for path in fs::read_dir(&dir).map_err(ReportError::io(&dir))?.flatten().map(|entry| entry.path()) {
@@ -121,8 +142,8 @@ pub fn write<'f>(figures: impl Iterator<Item = &'f Figure>, dir: &Path) -> Resul
         }
     }
     let mut files: Vec<PathBuf> = Vec::new();
-    for figure in figures {
-        let (mut stem, svg) = (figure.stem(), svg::image(figure));
+    let overview = overview.map(|overview| (OVERVIEW.to_owned(), svg::overview_image(overview)));
+    for (mut stem, svg) in figures.map(|figure| (figure.stem(), svg::image(figure))).chain(overview) {
         // A custom profile can have cases that differ in something that the title omits.
         if files.contains(&dir.join(format!("{stem}.svg"))) {
             stem = format!("{stem}-{}", files.len());

@@ -2,7 +2,7 @@
 
 use plotters::style::RGBColor;
 
-use crate::results::verdict::Standing;
+use crate::results::verdict::Verdict;
 
 /// A colour in both schemes, as `0xRRGGBB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,6 @@ impl Tone {
     pub(super) const INK: Self = Self::new("ink", 0x17_1c_23, 0xe8_ec_f1);
     pub(super) const MUTED: Self = Self::new("muted", 0x57_61_6d, 0xa0_ab_b8);
     pub(super) const RULE: Self = Self::new("rule", 0xdf_e3_e8, 0x2d_35_40);
-    pub(super) const CAVEAT: Self = Self::new("caveat", 0x8a_52_00, 0xf2_c0_6b);
     const BETTER: Self = Self::new("better", 0x08_72_4f, 0x56_d6_a5);
     pub(super) const WORSE: Self = Self::new("worse", 0xc0_24_24, 0xff_8a_80);
 
@@ -41,17 +40,16 @@ impl Tone {
     }
 
     fn all() -> impl Iterator<Item = Self> {
-        let rest =
-            [Self::LIMIT, Self::PAPER, Self::INK, Self::MUTED, Self::RULE, Self::CAVEAT, Self::BETTER, Self::WORSE];
+        let rest = [Self::LIMIT, Self::PAPER, Self::INK, Self::MUTED, Self::RULE, Self::BETTER, Self::WORSE];
         Self::MAIN.into_iter().chain(Self::OTHERS).chain(rest)
     }
 
-    /// Returns the colour of a ratio's standing.
-    pub fn of_standing(standing: Standing) -> Self {
-        match standing {
-            Standing::Better => Self::BETTER,
-            Standing::Worse => Self::WORSE,
-            Standing::Similar | Standing::NoVerdict => Self::MUTED,
+    /// Returns the colour of a ratio's verdict.
+    pub fn of_verdict(verdict: Option<Verdict>) -> Self {
+        match verdict {
+            Some(Verdict::Better) => Self::BETTER,
+            Some(Verdict::Worse) => Self::WORSE,
+            Some(Verdict::NoDifferenceFound) | None => Self::MUTED,
         }
     }
 

@@ -5,16 +5,15 @@
 use std::path::Path;
 
 use crate::error::RunError;
-use crate::report::baseline::{BaselinePair, Change};
-use crate::report::difference;
 use crate::results::ReportError;
 use crate::results::csv::{self, SummaryRow};
 use crate::results::survival::{self, SurvivalRow};
+use crate::results::verdict::Verdict;
 use crate::run::provenance;
 use crate::run::session::SessionError;
 use crate::{report, results};
 
-/// Some results are missing.
+/// Some results are missing, or a comparison with the baseline has too few rounds for a verdict.
 pub(crate) const EXIT_INCOMPLETE: i32 = 1;
 /// This build of the broker is slower than the baseline.
 const EXIT_REGRESSION: i32 = 3;
@@ -26,8 +25,8 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
     results::point_latest_at(out);
     // The end time is only displayed on the page, so a failure to record it is ignored.
     let _ = provenance::record_end_time(out);
-    let pairs = match draw(out) {
-        Ok(pairs) => Some(pairs),
+    let verdicts = match draw(out) {
+        Ok(verdicts) => Some(verdicts),
         Err(error) => {
             eprintln!("harness: the results were saved, but writing the report failed: {error}");
             None
@@ -49,8 +48,8 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
             for row in &failed_crashes {
                 eprintln!("missing: {} of {}: {}", row.event.label(), row.system, row.error);
             }
-            let is_complete = failed.is_empty() && failed_crashes.is_empty() && pairs.is_some();
-            Ok(exit_code(is_complete, &pairs.unwrap_or_default()))
+            let is_complete = failed.is_empty() && failed_crashes.is_empty() && verdicts.is_some();
+            Ok(exit_code(is_complete, &verdicts.unwrap_or_default()))
         }
         Err(SessionError::Run(RunError::Interrupted)) => {
             eprintln!(
@@ -65,26 +64,41 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
 }
 
 /// Chooses the exit code. A regression takes precedence over missing rows, because it was found without them.
-fn exit_code(is_complete: bool, pairs: &[BaselinePair]) -> i32 {
-    if pairs.iter().any(|pair| pair.verdict == Change::Regression) {
+fn exit_code(is_complete: bool, against_baseline: &[Option<Verdict>]) -> i32 {
+    if against_baseline.contains(&Some(Verdict::Worse)) {
+        eprintln!("regression: this build is slower than the baseline");
         EXIT_REGRESSION
-    } else if is_complete && pairs.iter().all(|pair| pair.verdict == Change::NoRegression) {
+    } else if against_baseline.contains(&None) {
+        eprintln!("inconclusive: a comparison with the baseline needs six rounds of both builds");
+        EXIT_INCOMPLETE
+    } else if is_complete {
         0
     } else {
         EXIT_INCOMPLETE
     }
 }
 
-/// Writes the charts and the page, then prints the scorecard and the baseline comparison, if any.
-fn draw(out: &Path) -> Result<Vec<BaselinePair>, ReportError> {
+/// Writes the charts and the page, and prints the result. Returns the verdicts against the baseline, if there is one.
+fn draw(out: &Path) -> Result<Vec<Option<Verdict>>, ReportError> {
     if !results::has_rows(out) {
         return Ok(Vec::new());
     }
     report::write(out)?;
-    print!("{}", report::terminal(out)?);
-    let pairs = report::baseline_pairs_of(out)?;
-    if !pairs.is_empty() {
-        print!("{}", difference::text(&pairs));
+    println!("{}", report::terminal(out)?);
+    report::baseline_verdicts(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn success_needs_every_row_and_a_verdict_other_than_worse_on_every_line() {
+        let good = [Some(Verdict::Better), Some(Verdict::NoDifferenceFound)];
+        assert_eq!(exit_code(true, &[]), 0);
+        assert_eq!(exit_code(true, &good), 0);
+        assert_eq!(exit_code(false, &good), EXIT_INCOMPLETE);
+        assert_eq!(exit_code(true, &[Some(Verdict::Better), None]), EXIT_INCOMPLETE);
+        assert_eq!(exit_code(false, &[None, Some(Verdict::Worse)]), EXIT_REGRESSION);
     }
-    Ok(pairs)
 }

@@ -17,7 +17,7 @@ pub enum Show {
     Report {
         /// Directory of the run, such as results/latest.
         dir: PathBuf,
-        /// Also replace the scorecard in this Markdown file. It gets five of the rows.
+        /// Also replace the scorecard in this Markdown file. It gets the headlines.
         #[arg(long, value_name = "FILE")]
         readme: Option<PathBuf>,
     },
@@ -30,7 +30,7 @@ pub enum Show {
         #[arg(long, default_value = "results")]
         results: PathBuf,
     },
-    /// Compare two runs row by row, reporting whether the second is faster or slower than the first.
+    /// Compare two runs row by row, reporting whether the second is better or worse than the first.
     Compare {
         /// Directory of the first run.
         before: PathBuf,

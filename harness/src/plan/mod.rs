@@ -18,7 +18,6 @@ use walrus_drivers::{Deployment, Durability, Usage};
 use self::profile::{BlockTable, Profile, RowName};
 use self::workload::{Case, Kind};
 use crate::host::Throttle;
-use crate::results::stats::PAIRS;
 use crate::results::survival::NAME as SURVIVAL;
 use walrus_worker::protocol::Load;
 
@@ -294,8 +293,7 @@ fn add_blocks(
         let mut chosen: Vec<RowName> = rows.clone();
         add_custom_systems(&mut chosen, &case, profile, options);
         chosen.retain(|row| is_wanted(row, &case, options));
-        let pairs = options.has_baseline.then_some(PAIRS);
-        let repeats = options.repeats.or(pairs).or(table.repeats).unwrap_or(profile.repeats);
+        let repeats = options.repeats.or(table.repeats).unwrap_or(profile.repeats);
         let has_ceilings = profile.ceilings && has_ceilings(&case);
         let has_subject =
             chosen.iter().any(|row| row.system != "raw") || options.systems.iter().any(|name| name == "raw");

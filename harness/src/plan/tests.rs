@@ -117,7 +117,6 @@ fn with_baseline(profile: &str, systems: &[&str]) -> Result<Plan, String> {
 #[test]
 fn each_broker_row_runs_before_its_baseline_in_half_of_the_repeats() {
     for block in with_baseline("baseline", &["walrus"]).unwrap().blocks {
-        assert_eq!(block.repeats, PAIRS);
         let count = block.rows.len();
         for (new, row) in block.rows.iter().enumerate().filter(|(_, row)| has_baseline_row(row)) {
             let baseline_row = RowName { system: BASELINE.into(), ..row.clone() };

@@ -1,26 +1,44 @@
 //! Implements `harness compare A B`, which compares two separate runs.
 //!
-//! The repeats of separate runs cannot be paired, so a difference is reported only if the worst repeat of one run beats
-//! the best of the other.
+//! Rounds are paired by their number and judged as in the scorecard. They were not interleaved, so the interval does
+//! not cover what changed on the machine between the runs.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
 
 use serde::Serialize;
 
-use super::difference::{self, Difference, work};
-use super::provenance;
+use super::{provenance, text, view};
 use crate::results::measure::Measure;
-use crate::results::stats::{Verdict, unpaired_ratio};
+use crate::results::units::human;
+use crate::results::verdict::Ratio;
 use crate::results::{Results, RowGroup, RowKey, labels};
+
+const NOT_INTERLEAVED: &str = "the rounds of separate runs were not interleaved, so a verdict may reflect the machine";
+
+/// A measurement in both runs.
+#[derive(Debug, Clone, Serialize)]
+pub struct Difference {
+    /// Describes the case.
+    pub work: String,
+    /// System and variant.
+    pub system: String,
+    pub measure: Measure,
+    /// Median of the first run.
+    pub before: f64,
+    /// Median of the second run.
+    pub after: f64,
+    /// After ÷ before.
+    pub ratio: Ratio,
+}
 
 /// The comparison of two runs.
 #[derive(Debug, Clone, Serialize)]
 pub struct Comparison {
-    /// Differences in setup that make the runs hard to compare.
+    /// What makes the runs hard to compare.
     pub warnings: Vec<String>,
     /// Measurements in both runs.
-    pub rows: Vec<Difference<Verdict>>,
+    pub rows: Vec<Difference>,
     /// Measurements only in the first run.
     pub only_before: Vec<String>,
     /// Measurements only in the second run.
@@ -35,19 +53,57 @@ pub fn compare(before: &Results, after: &Results) -> Comparison {
     let name = |g: &RowGroup<'_>| format!("{}: {}", work(&g.key), labels::row_name(&g.key));
     Comparison {
         warnings: warnings(before, after),
-        rows: old.iter().filter_map(|g| Some(unpaired(g, by_key.get(&g.key).copied()?))).flatten().collect(),
+        rows: old.iter().filter_map(|g| Some(differences(g, by_key.get(&g.key).copied()?))).flatten().collect(),
         only_before: old.iter().filter(|g| !is_new(g)).map(name).collect(),
         only_after: new.iter().filter(|g| !old.iter().any(|o| o.key == g.key)).map(name).collect(),
     }
 }
 
-fn unpaired(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference<Verdict>> {
+fn differences(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference> {
+    let key = &after.key;
     let compare = |measure: Measure| {
-        let values = |g: &RowGroup<'_>| -> Vec<f64> { g.rows.iter().filter_map(|r| measure.of(r)).collect() };
-        let ratio = unpaired_ratio(&values(after), &values(before))?;
-        Difference::of(before, after, measure, ratio, Verdict::of(&ratio, measure.better()))
+        let old = view::read(before, measure)?;
+        let new = view::read(after, measure)?;
+        let what = match measure {
+            Measure::GapMs => ", longest gap",
+            Measure::P99Us => ", p99",
+            _ => "",
+        };
+        Some(Difference {
+            work: work(key) + what,
+            system: labels::row_name(key),
+            measure,
+            before: old.spread.median,
+            after: new.spread.median,
+            ratio: Ratio::of(&new, &old, measure.better())?,
+        })
     };
-    difference::measures(&after.key).filter_map(compare).collect()
+    let gap = (key.workload == "sustained").then_some(Measure::GapMs);
+    std::iter::once(Measure::of_case(key)).chain(gap).filter_map(compare).collect()
+}
+
+/// Describes a case briefly: `scaling networked page-cache 64p 10t`.
+fn work(key: &RowKey) -> String {
+    let mut text = format!(
+        "{}{} {} {} {}p {}t {}B",
+        key.workload,
+        if key.phase.is_empty() { String::new() } else { format!("-{}", key.phase) },
+        labels::deployment_name(key.deployment),
+        labels::durability_name(key.durability),
+        key.producers,
+        key.topics,
+        key.record_bytes,
+    );
+    if key.is_one_in_flight() {
+        text.push_str(" one in flight");
+    }
+    if key.nodes > 1 {
+        let _ = write!(text, " {} nodes", key.nodes);
+    }
+    if key.offered_per_s > 0 {
+        let _ = write!(text, " {}/s", human(key.offered_per_s as f64));
+    }
+    text
 }
 
 /// Labels and `env.json` paths of the machine properties that should match between two runs.
@@ -65,7 +121,7 @@ const WORK: [(&str, &str); 3] =
     [("profile", "/profile"), ("burst volume", "/page_cache/burst_bytes"), ("seconds", "/fingerprint/seconds")];
 
 fn warnings(before: &Results, after: &Results) -> Vec<String> {
-    let mut all = Vec::new();
+    let mut all = vec![NOT_INTERLEAVED.to_owned()];
     let machine = MACHINE.map(|value| ("machine", value));
     for (what, (name, path)) in machine.into_iter().chain(WORK.map(|value| ("load", value))) {
         // Compare the rounded values, so that a few kilobytes of memory do not count as a different machine.
@@ -102,7 +158,12 @@ pub fn table(comparison: &Comparison) -> String {
     for warning in &comparison.warnings {
         let _ = writeln!(text, "warning: {warning}");
     }
-    text.push_str(&difference::text(&comparison.rows));
+    let mut rows = vec![["case", "system", "before", "after", "after ÷ before"].map(str::to_owned).to_vec()];
+    for row in &comparison.rows {
+        let [before, after] = [row.before, row.after].map(|value| row.measure.format(value));
+        rows.push(vec![row.work.clone(), row.system.clone(), before, after, row.ratio.to_string()]);
+    }
+    text.push_str(&text::aligned(&rows));
     for (which, names) in [("first", &comparison.only_before), ("second", &comparison.only_after)] {
         for name in names {
             let _ = writeln!(text, "only in the {which} run: {name}");

@@ -2,7 +2,10 @@
 
 use walrus_drivers::Deployment;
 
+use super::line::Line;
+use super::scorecard::Scorecard;
 use super::view::{self, Client, View};
+use crate::chart::overview::{Overview, Row};
 use crate::chart::{Bar, Figure, Plot, Section, Series, Strip};
 use crate::results::csv::ThroughputRow;
 use crate::results::measure::Measure;
@@ -65,7 +68,7 @@ pub fn first(view: &View<'_>) -> Option<Figure> {
     }
     let mut seen = Vec::new();
     groups.retain(|group| {
-        let bar = (&group.key.system, view.client(&group.key));
+        let bar = (labels::column_name(&group.key), view.client(&group.key));
         let is_new = !seen.contains(&bar);
         seen.push(bar);
         is_new
@@ -75,7 +78,32 @@ pub fn first(view: &View<'_>) -> Option<Figure> {
     let replicas = if case.replicas > 1 { format!(", {} replicas", case.replicas) } else { String::new() };
     let about = "A burst that fits in the page cache. Every acknowledged record was read back.";
     figure.subtitle = format!("{about}\n{}{replicas}. {}", labels::load(groups[0].rows[0]), marks(&groups));
+    figure.subtitle += &notes(&groups, Measure::RecordsPerS);
     Some(figure)
+}
+
+/// Returns the chart of the whole result, or `None` if the run compares nothing.
+pub fn overview(card: &Scorecard) -> Option<Overview> {
+    let shown = card.overview();
+    let lines: Vec<&Line> = shown.compared().collect();
+    let row = |line: &&Line| Row {
+        label: line.label.clone(),
+        note: line.note.clone(),
+        values: [line.brief(0), line.brief(1)],
+        ratio: line.ratio,
+    };
+    let groups = lines.chunk_by(|a, b| a.category() == b.category());
+    (!lines.is_empty()).then(|| Overview {
+        title: format!("{} against {}", card.columns[0].name, card.columns[1].name),
+        systems: [0, 1].map(|column| (card.columns[column].name.clone(), card.columns[column].tone)),
+        groups: groups.map(|lines| (lines[0].category().name(), lines.iter().map(row).collect())).collect(),
+    })
+}
+
+/// Returns a further line of a subtitle with what differs between the systems, or an empty string.
+fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> String {
+    let notes = view::notes(groups, measure);
+    if notes.is_empty() { String::new() } else { format!("\nNote: {}.", notes.join("; ")) }
 }
 
 /// Explains the bars and the lines across them.
@@ -109,7 +137,8 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
         (labels::workload(&case.workload).1, labels::load(groups.first()?.rows[0]), marks(&groups));
     (!sections.is_empty()).then(|| Figure {
         title: view::title(case, measure),
-        subtitle: format!("{about}\n{load}{length}. {repeats} {better} is better.").trim().to_owned(),
+        subtitle: format!("{about}\n{load}{length}. {repeats} {better} is better.").trim().to_owned()
+            + &notes(&groups, measure),
         sections,
         tick: measure.tick(),
         plot: None,
@@ -117,14 +146,14 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
 }
 
 fn section(view: &View<'_>, groups: &[&RowGroup<'_>], client: Option<Client>, measure: Measure) -> Option<Section> {
-    let name = |group: &RowGroup<'_>| labels::system_name(&group.key.system).to_owned();
+    let name = |group: &RowGroup<'_>| labels::column_name(&group.key).to_owned();
     let bar = |group: &&RowGroup<'_>| {
         let deployment = labels::deployment_name(group.key.deployment).to_owned();
         Some(Bar {
             name: name(group),
             variant: if client.is_some() { labels::variant_name(&group.key) } else { deployment },
-            tone: view.tone(&group.key.system),
-            reading: view.read(group, measure)?,
+            tone: view.row_tone(&group.key),
+            reading: view::read(group, measure)?,
         })
     };
     let bars: Vec<Bar> = groups.iter().filter_map(bar).collect();
@@ -133,7 +162,7 @@ fn section(view: &View<'_>, groups: &[&RowGroup<'_>], client: Option<Client>, me
     let like = || groups.iter().copied().filter(|other| view.is_like(&groups[0].key, &other.key));
     let ratio = like().map(name).find(|other| *other != first).and_then(|second| {
         let read = |system: &str| {
-            view.read(view::representative(like().filter(|group| name(group) == system), measure)?, measure)
+            view::read(view::representative(like().filter(|group| name(group) == system), measure)?, measure)
         };
         Some((format!("{first} ÷ {second}"), Ratio::of(&read(&first)?, &read(&second)?, measure.better())?))
     });
@@ -150,10 +179,10 @@ fn section(view: &View<'_>, groups: &[&RowGroup<'_>], client: Option<Client>, me
 
 fn series(view: &View<'_>, key: &RowKey, points: Vec<(f64, f64)>) -> Series {
     let client = Some(view.client(key)).filter(|client| *client != Client::Own && labels::is_system(&key.system));
-    let parts = [labels::system_name(&key.system), client.map_or("", Client::name), &labels::variant_name(key)];
+    let parts = [labels::column_name(key), client.map_or("", Client::name), &labels::variant_name(key)];
     let parts: Vec<&str> =
         parts.iter().flat_map(|part| part.split(", ")).filter(|part| !["", "tuned"].contains(part)).collect();
-    Series { name: parts.join(", "), tone: view.tone(&key.system), points }
+    Series { name: parts.join(", "), tone: view.row_tone(key), points }
 }
 
 /// Adds the timelines of the rows that record their longest gap.

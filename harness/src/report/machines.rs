@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::html::{Sheet, document, folded};
+use super::html::{document, result};
 use super::scorecard::Scorecard;
 use super::view::View;
 use super::{figures, provenance};
@@ -30,20 +30,13 @@ fn id(run: &Results) -> String {
 }
 
 fn section(run: &Results) -> Markup {
-    let (view, id) = (View::of(run), id(run));
-    let (card, mut sheet) = (Scorecard::of(&view), Sheet::new(&id));
-    let (main, others) = card.split();
-    html! { section id=(id) {
+    let view = View::of(run);
+    let card = Scorecard::of(&view);
+    html! { section id=(id(run)) {
         h2 { (card.title()) }
         p.muted { (super::machine_line(&view)) }
-        div.lead {
-            p { b { (card.tally().unwrap_or_default()) } }
-            p { @for (id, words) in super::notices(run) { span.badge.(id) { (words) } " " } }
-        }
-        (sheet.scorecard("Scorecard", &main))
-        (folded(&format!("{id}-folded"), &others, &Scorecard::of_embedded(&view)))
-        @if let Some(first) = figures::first(&view) { (sheet.figure(&first)) }
-        (sheet.footnotes())
+        p { @for (id, words) in super::notices(run) { span.badge.(id) { (words) } " " } }
+        (result(&view, &card, figures::first(&view).as_ref()))
         details { summary { "Versions and licences" } (provenance::systems(&run.env)) }
     } }
 }

@@ -1,15 +1,16 @@
 //! Presents a run as a page, as Markdown and in the terminal.
 //!
 //! ```text
-//! Results ──▶ View ─┬─▶ Scorecard ──▶ index.html, summary.md, the terminal, the README
+//! Results ──▶ View ─┬─▶ Scorecard ──▶ its sentences, chart and table: index.html, summary.md, the terminal, the README
 //!                   └─▶ Figures ────▶ index.html, charts/
 //! ```
 
-pub mod baseline;
+mod baseline;
 pub mod compare;
-pub mod difference;
 mod figures;
+mod findings;
 mod html;
+mod line;
 mod machines;
 mod page;
 mod provenance;
@@ -23,12 +24,12 @@ mod view;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use self::baseline::BaselinePair;
 use self::figures::Figures;
 use self::scorecard::Scorecard;
 use self::view::View;
 use crate::chart;
 use crate::results::labels::{self, count};
+use crate::results::verdict::Verdict;
 use crate::results::{ReportError, Results, RowKey};
 
 /// File name of the page.
@@ -37,13 +38,17 @@ pub const PAGE_FILE: &str = "index.html";
 const SUMMARY_FILE: &str = "summary.md";
 /// The lines between which a Markdown file holds a scorecard.
 const MARKERS: [&str; 2] = ["<!-- scorecard -->\n", "<!-- /scorecard -->"];
+/// Explains the column of ratios.
+const METHOD: &str = "Values are medians. A ratio is estimated from the ratios within each round, so it can differ \
+    from the quotient of the medians. Six or more rounds give a 95% interval, and a line is better or worse if \
+    that excludes 1.";
 
 /// Writes the charts, the summary and the page of a results directory. Returns the files written.
 pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
     let results = Results::load(dir)?;
     let view = View::of(&results);
     let figures = Figures::of(&view);
-    let mut files = chart::write(figures.iter(), dir)?;
+    let mut files = chart::write(figures.iter(), figures::overview(&Scorecard::of(&view)).as_ref(), dir)?;
     for (name, text) in [(SUMMARY_FILE, summary(&view)), (PAGE_FILE, page::page(&view, &figures))] {
         let path = dir.join(name);
         fs::write(&path, text).map_err(ReportError::io(&path))?;
@@ -72,22 +77,42 @@ pub fn terminal(dir: &Path) -> Result<String, ReportError> {
     let results = Results::load(dir)?;
     let view = View::of(&results);
     let card = Scorecard::of(&view);
-    let skipped: String = provenance::skipped(&results.env).iter().map(|words| format!("skipped {words}\n")).collect();
-    let verdicts = card.tally().into_iter().chain(baseline::sentence(&baseline::pairs(&results.groups())));
-    let verdicts: String = verdicts.map(|sentence| format!("\n{sentence}\n")).collect();
-    let tables = [text::terminal(&card), text::terminal(&Scorecard::of_embedded(&view))].join("\n");
-    Ok(format!("{skipped}\n{}\n{}\n\n{}\n{verdicts}", card.title(), machine_line(&view), tables.trim_end()))
+    let shown = card.overview();
+    let hidden = card.lines.len() - shown.lines.len();
+    let skipped = provenance::skipped(&results.env).into_iter().map(|words| format!("Skipped {words}"));
+    let parts = [
+        text::paragraphs([card.title(), machine_line(&view)]),
+        text::paragraphs(findings::sentences(&view, &card)),
+        text::paragraphs(findings::caveats(&view, &card).into_iter().chain(skipped)),
+        text::terminal(&shown),
+        text::terminal(&Scorecard::of_embedded(&view)),
+        text::paragraphs((hidden > 0).then(|| format!("The report has {}.", count(hidden, "more line")))),
+    ];
+    Ok(parts.iter().filter(|part| !part.is_empty()).map(|part| format!("\n{part}")).collect())
 }
 
-/// Returns the run's comparisons with the baseline build.
-pub fn baseline_pairs_of(dir: &Path) -> Result<Vec<BaselinePair>, ReportError> {
-    Ok(baseline::pairs(&Results::load(dir)?.groups()))
+/// Returns the scorecard's lines of one case for a terminal, or an empty string if it has none. `case` comes from
+/// [`RowKey::case`].
+pub fn answers(dir: &Path, case: &RowKey) -> Result<String, ReportError> {
+    let results = Results::load(dir)?;
+    let view = View::of(&results);
+    let tables = [Scorecard::of(&view), Scorecard::of_embedded(&view)].map(|mut card| {
+        card.lines.retain(|line| line.rows().iter().any(|row| row.case() == *case));
+        text::terminal(&card)
+    });
+    Ok(tables.concat())
+}
+
+/// Returns the [`baseline::verdicts`] of the run in `dir`.
+pub fn baseline_verdicts(dir: &Path) -> Result<Vec<Option<Verdict>>, ReportError> {
+    Ok(baseline::verdicts(&View::of(&Results::load(dir)?)))
 }
 
 /// Returns the contents of `summary.md`.
 fn summary(view: &View<'_>) -> String {
-    let (results, card) = (view.results, Scorecard::of(view));
-    let pairs = baseline::pairs(&results.groups());
+    let results = view.results;
+    let card = Scorecard::of(view);
+    let image = |title: &str, stem: &str| format!("![{title}]({}/{stem}.svg)", chart::CHART_DIR);
     let failed = results.failed().map(|row| {
         let key = RowKey::of(row);
         format!(
@@ -104,12 +129,13 @@ fn summary(view: &View<'_>) -> String {
     let paragraphs = [
         Some(format!("# {}", card.title())),
         Some(machine_line(view)),
-        baseline::sentence(&pairs)
-            .map(|found| format!("{found}\n\n{}", text::markdown_table(&difference::table(&pairs)))),
-        card.tally(),
+        Some(findings::sentences(view, &card).join("\n\n")),
+        figures::overview(&card).map(|overview| image(&overview.title, chart::OVERVIEW)),
+        Some(findings::caveats(view, &card).iter().map(|caveat| format!("- {caveat}\n")).collect()),
+        figures::first(view).map(|first| image(&first.title, chart::FIRST)),
         Some(text::markdown(&card)),
         Some(text::markdown(&Scorecard::of_embedded(view))),
-        figures::first(view).map(|first| format!("![{}]({}/{}.svg)", first.title, chart::CHART_DIR, chart::FIRST)),
+        card.ratio_name().map(|_| METHOD.to_owned()),
         card.not_measured(),
         Some(problems.map(|problem| format!("- {problem}\n")).collect()),
         Some(format!("The full report is [{PAGE_FILE}]({PAGE_FILE}).\n")),
@@ -127,19 +153,15 @@ fn machine_line(view: &View<'_>) -> String {
 
 /// Returns what is wrong with the run as a whole, each with the id of the part of the page that has the details.
 fn notices(results: &Results) -> Vec<(&'static str, String)> {
-    let noisy = results.rows.iter().filter(|row| row.has_flag("noisy")).count();
     let (failed, skipped) = (results.failed().count(), provenance::skipped(&results.env).len());
     let warnings = provenance::warnings(&results.env).len();
     let crashes = results.survival.iter().filter(|row| !row.error.is_empty()).count();
-    let has_slow_memory = results.env["machine"]["freed_memory"]["is_slow"] == true;
     let all = [
         (failed, "failed", format!("{} failed", count(failed, "run"))),
         (crashes, "failures", format!("{} without a result", count(crashes, "crash test"))),
         (skipped, "skipped", format!("{skipped} skipped")),
         (warnings, "warnings", count(warnings, "warning")),
-        (usize::from(has_slow_memory), "warnings", "freed memory is slow".to_owned()),
         (usize::from(results.env["profile"] == "smoke"), "rows", "smoke test, too short to measure".to_owned()),
-        (noisy, "rows", format!("noisy machine in {noisy} of {} runs", results.rows.len())),
     ];
     all.into_iter().filter(|notice| notice.0 > 0).map(|(_, id, words)| (id, words)).collect()
 }

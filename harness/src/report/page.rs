@@ -6,10 +6,10 @@
 use maud::{Markup, html};
 
 use super::figures::Figures;
-use super::html::{Sheet, document, folded, table};
+use super::html::{document, figure, result, scorecard, table};
 use super::scorecard::Scorecard;
 use super::view::{Client, View};
-use super::{baseline, difference, provenance, survival};
+use super::{provenance, survival};
 use crate::chart::Figure;
 use crate::results::csv::{self, SummaryRow};
 use crate::results::measure::Measure;
@@ -18,18 +18,15 @@ use crate::results::{ENV_FILE, Results, RowGroup, RowKey, labels};
 
 /// Renders the page.
 pub fn page(view: &View<'_>, figures: &Figures) -> String {
-    let (results, card) = (view.results, Scorecard::of(view));
-    let charts = |id, figures: &[Figure]| {
-        let mut sheet = Sheet::new(id);
-        html! { @if !figures.is_empty() { @for figure in figures { (sheet.figure(figure)) } (sheet.footnotes()) } }
-    };
+    let results = view.results;
+    let card = Scorecard::of(view);
     let crashes = html! { @if !results.survival.is_empty() { (survival::crashes(&results.survival)) } };
     let tabs = [
         ("overview", "Overview", overview(view, &card, figures.first.as_ref().or(figures.throughput.first()))),
-        ("throughput", "Throughput", charts("throughput", &figures.throughput)),
-        ("latency", "Latency", charts("latency", &figures.latency)),
+        ("throughput", "Throughput", charts(&figures.throughput)),
+        ("latency", "Latency", charts(&figures.latency)),
         ("cost", "Cost", cost(view, &figures.cost)),
-        ("failures", "Failures", html! { (charts("failures", &figures.failures)) (crashes) }),
+        ("failures", "Failures", html! { (charts(&figures.failures)) (crashes) }),
         ("raw", "Raw data", raw(results)),
     ];
     let main = html! {
@@ -48,48 +45,36 @@ pub fn page(view: &View<'_>, figures: &Figures) -> String {
 }
 
 fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup {
-    let (mut sheet, pairs) = (Sheet::new("overview"), baseline::pairs(&view.results.groups()));
-    let (main, others) = card.split();
     html! {
-        div.lead {
-            @if let Some(tally) = card.tally() { p { b { (tally) } } }
-            p { @for (id, words) in super::notices(view.results) { a.badge.(id) href={ "#" (id) } { (words) } " " } }
-        }
-        @if let Some(sentence) = baseline::sentence(&pairs) {
-            p { b { (sentence) } }
-            @let heads = ["Case", "Row", "#Baseline", "#This build", "#Ratio", "Verdict"];
-            (table("Baseline", &heads, &difference::table(&pairs)[1..]))
-        }
-        (sheet.scorecard("Scorecard", &main))
-        (folded("folded", &others, &Scorecard::of_embedded(view)))
+        p { @for (id, words) in super::notices(view.results) { a.badge.(id) href={ "#" (id) } { (words) } " " } }
+        (result(view, card, first))
         p.muted {
-            @if card.tally().is_some() {
-                "Similar: within 10%. No verdict: further apart with overlapping runs, or a single run within 25%. "
-            }
+            @if card.ratio_name().is_some() { (super::METHOD) " " }
             @if card.lines.iter().any(|line| line.about.contains(Client::Light.name())) {
                 "Light client: the benchmark's own Kafka client, which needs less CPU than librdkafka. "
             }
             (card.not_measured().unwrap_or_default())
         }
-        @if let Some(first) = first { (sheet.figure(first)) }
-        (sheet.footnotes())
     }
 }
 
+fn charts(figures: &[Figure]) -> Markup {
+    html! { @for one in figures { (figure(one)) } }
+}
+
 fn cost(view: &View<'_>, figures: &[Figure]) -> Markup {
-    let mut sheet = Sheet::new("cost");
     let mut cards = html! {
-        (sheet.scorecard("Broker CPU", &Scorecard::of_all_cases(view, Measure::cpu)))
-        (sheet.scorecard("Peak memory", &Scorecard::of_all_cases(view, |_| Measure::MemoryMb)))
-        @for figure in figures { (sheet.figure(figure)) }
+        (scorecard("Broker CPU", &Scorecard::of_all_cases(view, Measure::cpu)))
+        (scorecard("Peak memory", &Scorecard::of_all_cases(view, |_| Measure::MemoryMb)))
+        (charts(figures))
     };
     if !cards.0.is_empty() {
         cards = html! {
             p.muted {
-                "CPU is given in cores at a fixed rate, and in CPU seconds per million records at full speed. The \
+                "CPU is given in cores at a fixed rate, and in CPU time per record at full speed. The \
                  figures of an embedded system include the load generator."
             }
-            (cards) (sheet.footnotes())
+            (cards)
         };
     }
     cards
@@ -120,10 +105,7 @@ fn raw(results: &Results) -> Markup {
         @if !provenance::skipped(&results.env).is_empty() { h3 #skipped { "Skipped workloads" } (skipped(results)) }
         @if !warnings.is_empty() { h3 #warnings { "Warnings" } ul { @for warning in &warnings { li { (warning) } } } }
         h3 #rows { "All verified rows" }
-        p.muted {
-            "Medians of the repeats. A row is flagged " code { "noisy" } " if the machine's own speed changed by more \
-             than 10% or the hypervisor stole over 2% of the CPU time. docs/benchmarks.md has the other flags."
-        }
+        p.muted { "Medians of the rounds. docs/benchmarks.md explains the flags." }
         (all_rows(&groups))
         h3 { "Versions and settings" }
         (provenance::systems(&results.env))

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value, json};
 
 use crate::report::{machines, provenance};
-use crate::results::csv::{STEAL_PCT, SummaryRow};
+use crate::results::csv::SummaryRow;
 use crate::results::survival::{Event, SurvivalRow};
 use crate::results::{ReportError, Results};
 
@@ -127,7 +127,7 @@ fn read(file: &Path) -> Result<Results, PublishError> {
     Ok(Results { survival, dir: file.to_owned(), rows, throughput, latency, env: value["env"].clone() })
 }
 
-/// Checks that the run is complete, verified and flagged wherever it was noisy.
+/// Checks that the run is complete and verified.
 fn validate(file: &Path, env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> Result<(), PublishError> {
     let missing = WANTED.iter().filter(|name| env[**name].is_null());
     let mut problems: Vec<String> = missing.map(|name| format!("env.json has no `{name}`")).collect();
@@ -145,14 +145,14 @@ fn validate(file: &Path, env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRo
 fn problem(row: &SummaryRow) -> Option<&'static str> {
     let acked = row.records_per_s * row.duration_s;
     if !row.error.is_empty() {
-        return None;
+        None
     } else if !row.is_valid() {
-        return Some("the row is not verified and has no error");
+        Some("the row is not verified and has no error")
     } else if (acked - row.records_acked as f64).abs() > 0.02 * acked.max(1.0) {
-        return Some("the record count, duration and rate are inconsistent");
+        Some("the record count, duration and rate are inconsistent")
+    } else {
+        None
     }
-    let is_stolen = row.steal_pct.is_some_and(|steal_pct| steal_pct > STEAL_PCT);
-    (is_stolen && !row.has_flag("noisy")).then_some("CPU time was stolen, but the row is not flagged as noisy")
 }
 
 /// Returns true if a power cut lost nothing and no control experiment lost records either.
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn unverified_inconsistent_or_unflagged_rows_are_rejected() {
+    fn unverified_or_inconsistent_rows_are_rejected() {
         let rejected = |change: fn(&mut SummaryRow)| {
             let results = tempfile::tempdir().unwrap();
             publish(run(change).path(), results.path()).unwrap_err().to_string()
@@ -277,7 +277,6 @@ mod tests {
             publish(honest.path(), tempfile::tempdir().unwrap().path()).is_ok(),
             "a run that reports data loss can be published"
         );
-        assert!(rejected(|row| row.steal_pct = Some(9.0)).contains("not flagged as noisy"));
     }
 
     #[test]

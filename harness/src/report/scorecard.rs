@@ -5,22 +5,26 @@
 //! chooses which come first.
 //!
 //! A line compares rows that were driven by the same client with the same settings. Only if the columns share no client
-//! anywhere in the run does it fall back to different clients, and then it has no ratio.
+//! anywhere in the run does it fall back to different clients, and then it says so.
+//!
+//! In a run with a baseline or a control, those rows are the second column.
 
 use walrus_drivers::Deployment;
+use walrus_drivers::walrus::BASELINE;
 
+use super::line::{self, Line};
 use super::survival;
-use super::view::{self, Client, View};
+use super::view::{self, Client, Twin, View};
 use crate::chart::Tone;
 use crate::results::csv::LoadMode;
-use crate::results::measure::{Caveat, Measure, Reading};
-use crate::results::stats::Better;
-use crate::results::units::seconds;
-use crate::results::verdict::{Ratio, Standing};
+use crate::results::measure::Measure;
+use crate::results::verdict::Verdict;
 use crate::results::{RowGroup, RowKey, labels};
 
 /// More columns do not fit a phone.
 const COLUMNS_MAX: usize = 4;
+/// Up to this many lines, the overview has all of them.
+const OVERVIEW_LINES: usize = 20;
 /// The workloads that can supply a line at a fixed rate, in order of preference.
 const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
 /// The README's lines. They are fixed, so that a line stays when Walrus loses it. The worst loss follows them.
@@ -40,7 +44,7 @@ type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measu
 const MAIN: [Source; 11] = [
     ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
     ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
-    ("Typical workload", &["typical"], is_closed, Measure::RecordsPerS),
+    ("Typical workload at full speed", &["typical"], is_closed, Measure::RecordsPerS),
     ("Replicated burst", &["cluster"], is_closed, Measure::RecordsPerS),
     ("Reads from the page cache", &["read"], |case| case.phase == "warm", Measure::RecordsPerS),
     ("Reads from the disk", &["read"], |case| case.phase == "cold", Measure::RecordsPerS),
@@ -75,56 +79,14 @@ pub struct Column {
     deployment: Deployment,
 }
 
-/// One measure under one load.
-#[derive(Debug, Clone)]
-pub struct Line {
-    pub label: String,
-    /// The conditions: client, load and repeats.
-    pub about: String,
-    pub better: Better,
-    /// One cell for each column. `None` if the system did not run.
-    pub cells: Vec<Option<Reading>>,
-    /// The measure and the rows that the cells come from. `None` for the crash tests.
-    source: Option<(Measure, Vec<RowKey>)>,
-    is_main: bool,
-}
-
 impl Column {
-    pub fn holds(&self, system: &str, deployment: Deployment) -> bool {
-        labels::system_name(system) == self.name && deployment == self.deployment
-    }
-}
-
-impl Line {
-    /// Creates a line of the crash tests, in which lower is better.
-    pub fn of_crashes(label: &str, about: &str, cells: Vec<Option<Reading>>) -> Self {
-        Self { label: label.into(), about: about.into(), better: Better::Lower, cells, source: None, is_main: true }
+    /// Returns true if this is the column of the system with this display name.
+    pub fn is(&self, name: &str, deployment: Deployment) -> bool {
+        name == self.name && deployment == self.deployment
     }
 
-    /// Returns true if the first column is worse than the second.
-    pub fn is_loss(&self) -> bool {
-        self.ratio().is_some_and(|ratio| ratio.standing == Standing::Worse)
-    }
-
-    /// Returns the factor between the first two columns, which is at least 1 whichever is ahead.
-    fn difference(&self) -> f64 {
-        let medians = self.cells.iter().take(2).flatten().map(|cell| cell.spread.median);
-        medians.clone().fold(0.0, f64::max) / medians.fold(f64::INFINITY, f64::min)
-    }
-
-    fn workload(&self) -> &str {
-        self.source.as_ref().map_or(crate::results::survival::NAME, |(_, rows)| &rows[0].workload)
-    }
-
-    /// Returns the first column ÷ the second.
-    pub fn ratio(&self) -> Option<Ratio> {
-        Ratio::of(self.cells.first()?.as_ref()?, self.cells.get(1)?.as_ref()?, self.better)
-    }
-
-    /// Returns the length of a cell's bar, from 0 to 1.
-    pub fn share(&self, cell: &Reading) -> f64 {
-        let most = self.cells.iter().flatten().map(|cell| cell.spread.median).fold(f64::MIN_POSITIVE, f64::max);
-        cell.spread.median / most
+    fn holds(&self, key: &RowKey) -> bool {
+        self.is(labels::column_name(key), key.deployment)
     }
 }
 
@@ -141,7 +103,7 @@ impl Scorecard {
                     let is_saturated = card.choose(view, case, measure).iter().flatten().any(|g| view.is_saturated(g));
                     (case.replicas, is_saturated, std::cmp::Reverse(case.offered_per_s))
                 });
-                cases.into_iter().find_map(|case| line(view, &card.choose(view, case, measure), measure, label))
+                cases.into_iter().find_map(|case| Line::of(view, &card.choose(view, case, measure), measure, label))
             };
             match workloads.iter().find_map(of_workload) {
                 Some(line) => card.lines.push(Line { is_main: true, ..line }),
@@ -167,6 +129,8 @@ impl Scorecard {
 
     /// Adds every comparison of the run that has no line yet.
     fn add_all_cases(&mut self, view: &View<'_>) {
+        // A control counts its verdicts, and lines that appear only if they are worse would inflate the count.
+        let adds_losses = view.twin != Some(Twin::Control);
         for case in &view.cases {
             let mut measures: Vec<Measure> = Measure::all_of_case(case).collect();
             let charted = measures.len();
@@ -177,7 +141,7 @@ impl Scorecard {
             for (index, measure) in measures.into_iter().enumerate() {
                 for line in self.lines_of(view, case, measure) {
                     let is_new = self.lines.iter().all(|known| known.source != line.source);
-                    if is_new && (index < charted || line.is_loss()) {
+                    if is_new && (index < charted || adds_losses && line.is_loss()) {
                         self.lines.push(line);
                     }
                 }
@@ -192,24 +156,47 @@ impl Scorecard {
         let title = view::title(case, measure);
         let shared = view.systems(case).into_iter().filter_map(|model| {
             let chosen = self.best(view, case, measure, |key| view.is_like(&model.key, key));
-            let label = format!("{title} ({})", view.client(&model.key).name());
-            line(view, &chosen, measure, &label).filter(|_| filled(&chosen) > 1)
+            let label = format!("{title} ({})", line::client_name(view, &model.key));
+            Line::of(view, &chosen, measure, &label).filter(|_| filled(&chosen) > 1)
         });
-        line(view, &self.choose(view, case, measure), measure, &title).into_iter().chain(shared).collect()
+        Line::of(view, &self.choose(view, case, measure), measure, &title).into_iter().chain(shared).collect()
     }
 
-    /// Returns the lines that the README shows. The label of the worst loss says that it is.
+    /// Returns the lines that the README shows. The label of the worst loss in speed says that it is.
     #[must_use]
     pub fn headlines(mut self) -> Self {
-        let losses = self.lines.iter().filter(|line| line.is_loss());
-        let worst = losses.max_by(|a, b| a.difference().total_cmp(&b.difference())).cloned();
+        let worst = line::largest(self.lines.iter().filter(|line| line.is_loss() && !line.is_cost())).cloned();
         let find = |label: &&str| self.lines.iter().find(|line| line.label == *label).cloned();
         self.lines = HEADLINES.iter().filter_map(find).collect();
         if let Some(worst) = worst {
             self.lines.retain(|line| (&line.label, &line.source) != (&worst.label, &worst.source));
-            self.lines.push(Line { label: format!("{} (the worst loss)", worst.label), ..worst });
+            self.lines.push(Line { label: format!("{} (the worst loss in speed)", worst.label), ..worst });
         }
         self
+    }
+
+    /// Returns the lines in which the first two columns both ran.
+    pub fn compared(&self) -> impl Iterator<Item = &Line> {
+        self.lines.iter().filter(|line| matches!(line.cells[..], [Some(_), Some(_), ..]))
+    }
+
+    /// Returns the lines for the chart of the whole result and for the terminal, by category. Of a long run, these are
+    /// the main lines, every line that is worse, and each workload's first main figure and largest loss.
+    #[must_use]
+    pub fn overview(&self) -> Self {
+        let is_main_figure =
+            |line: &&Line| line.source.as_ref().is_some_and(|(measure, rows)| *measure == Measure::of_case(&rows[0]));
+        let is_shown = |line: &&Line| {
+            let of_workload = || self.lines.iter().filter(|other| other.workload() == line.workload());
+            let chosen = [of_workload().find(is_main_figure), line::largest(of_workload().filter(|it| it.is_loss()))];
+            self.lines.len() <= OVERVIEW_LINES
+                || line.is_main
+                || line.verdict() == Some(Verdict::Worse)
+                || chosen.into_iter().flatten().any(|chosen| chosen.source == line.source)
+        };
+        let mut lines: Vec<Line> = self.lines.iter().filter(is_shown).cloned().collect();
+        lines.sort_by_key(Line::category);
+        Self { lines, ..Self::with_columns(self.columns.clone()) }
     }
 
     /// Returns the main lines and the others, so that the overview can stay short. If a run has no main line, the
@@ -226,7 +213,7 @@ impl Scorecard {
         let mut card = Self::empty(view);
         let cases = view.cases.iter().filter(|case| !case.workload.starts_with("failover"));
         let of_case =
-            |case| line(view, &card.choose(view, case, measure(case)), measure(case), &labels::case_title(case));
+            |case| Line::of(view, &card.choose(view, case, measure(case)), measure(case), &labels::case_title(case));
         card.lines = cases.filter_map(of_case).collect();
         card
     }
@@ -266,7 +253,7 @@ impl Scorecard {
     ) -> Chosen<'v> {
         let groups = view.systems(case);
         let best_of = |column: &Column| {
-            let own = groups.iter().copied().filter(|g| column.holds(&g.key.system, g.key.deployment));
+            let own = groups.iter().copied().filter(|g| column.holds(&g.key));
             view::representative(own.filter(|g| accepts(&g.key)), measure)
         };
         self.columns.iter().map(best_of).collect()
@@ -274,7 +261,7 @@ impl Scorecard {
 
     /// Returns true if two columns were driven by the same client in any case.
     fn shares_a_client(&self, view: &View<'_>) -> bool {
-        let column = |key: &RowKey| self.columns.iter().position(|column| column.holds(&key.system, key.deployment));
+        let column = |key: &RowKey| self.columns.iter().position(|column| column.holds(key));
         view.cases.iter().any(|case| {
             let groups = view.systems(case);
             let keys = || groups.iter().map(|group| &group.key).filter(|key| column(key).is_some());
@@ -293,38 +280,6 @@ impl Scorecard {
         if names.len() > 1 { names.join(" vs ") } else { format!("{} benchmark", names.first().unwrap_or(&"Walrus")) }
     }
 
-    /// Counts the first column's wins and losses by workload, so that one with many lines does not weigh more. A single
-    /// lost line makes a workload a loss. Returns `None` if no line has a verdict.
-    pub fn tally(&self) -> Option<String> {
-        let mut workloads: Vec<&str> = self.lines.iter().map(Line::workload).collect();
-        workloads.sort_unstable();
-        workloads.dedup();
-        let total = workloads.len();
-        let [worse, better, similar] = [Standing::Worse, Standing::Better, Standing::Similar].map(|standing| {
-            let has_standing = |workload: &mut &str| {
-                let lines = self.lines.iter().filter(|line| line.workload() == *workload);
-                lines.filter_map(Line::ratio).any(|ratio| ratio.standing == standing)
-            };
-            workloads.extract_if(.., has_standing).collect::<Vec<_>>()
-        });
-        if workloads.len() == total {
-            return None;
-        }
-        let mut text =
-            format!("Of {}, {} is better in {}", labels::count(total, "workload"), self.columns[0].name, better.len());
-        if !similar.is_empty() {
-            text += &format!(", similar in {}", similar.len());
-        }
-        text += &match worse.len() {
-            0 => " and worse in 0".to_owned(),
-            count => format!(" and at least partly worse in {count} ({})", worse.join(", ")),
-        };
-        if !workloads.is_empty() {
-            text += &format!(", with no verdict in {}", workloads.len());
-        }
-        Some(text + ".")
-    }
-
     /// Names the lines that this run cannot supply.
     pub fn not_measured(&self) -> Option<String> {
         (!self.missing.is_empty()).then(|| {
@@ -338,53 +293,26 @@ impl Scorecard {
 fn columns(view: &View<'_>, deployment: Deployment) -> Vec<Column> {
     let rows = view.results.rows.iter().map(|row| (row.system.as_str(), row.deployment));
     let all = rows.chain(view.results.survival.iter().map(|row| (row.system.as_str(), row.deployment)));
-    let mut systems: Vec<&str> =
-        all.filter(|one| one.1 == deployment && labels::is_system(one.0)).map(|one| one.0).collect();
+    let mut systems: Vec<&str> = all
+        .filter(|one| one.1 == deployment && labels::is_system(one.0) && one.0 != BASELINE)
+        .map(|one| one.0)
+        .collect();
     systems.sort_by_key(|system| labels::rank(system));
     systems.dedup_by_key(|system| labels::system_name(system));
     if systems.iter().filter(|system| view.is_main(system)).count() >= 2 {
         systems.retain(|system| view.is_main(system));
     }
     let column = |system| Column { name: labels::system_name(system).into(), tone: view.tone(system), deployment };
-    systems.into_iter().take(COLUMNS_MAX).map(column).collect()
+    let mut columns: Vec<Column> = systems.into_iter().map(column).collect();
+    let mut keys = view.groups.iter().map(|group| &group.key);
+    if let Some(twin) = keys.find(|key| key.deployment == deployment && Twin::of(key).is_some()) {
+        let column = Column { name: labels::column_name(twin).into(), tone: view.row_tone(twin), deployment };
+        columns.insert(columns.len().min(1), column);
+    }
+    columns.truncate(COLUMNS_MAX);
+    columns
 }
 
 fn filled(chosen: &Chosen<'_>) -> usize {
     chosen.iter().flatten().count()
-}
-
-/// Builds a line. Returns `None` if no row has the measure.
-fn line(view: &View<'_>, chosen: &Chosen<'_>, measure: Measure, label: &str) -> Option<Line> {
-    let groups: Vec<&RowGroup<'_>> = chosen.iter().flatten().copied().collect();
-    let first = groups.first()?;
-    let case = first.key.case();
-    let is_like = groups.iter().all(|group| view.is_like(&first.key, &group.key));
-    let read = |group: &RowGroup<'_>| {
-        let mut reading = view.read(group, measure)?;
-        if !is_like {
-            reading.caveats.push(Caveat::OTHER_CLIENT);
-        }
-        Some(reading)
-    };
-    let cells: Vec<Option<Reading>> = chosen.iter().map(|group| read((*group)?)).collect();
-    let length = first.spread(|row| Some(row.duration_s)).map(|length| seconds(length.median.round()));
-    let conditions: Vec<String> = labels::conditions(&case).filter(|words| !label.contains(words)).collect();
-    let about = [
-        (case.workload == "typical" && !label.starts_with(&labels::case_title(&case))).then(|| case.workload.clone()),
-        is_like.then(|| view.client(&first.key).name().to_owned()),
-        Some(conditions.join(", ")).filter(|words| !words.is_empty()),
-        length.filter(|_| {
-            let shows_length = matches!(measure, Measure::RecordsPerS | Measure::UncompressedMbPerS);
-            !shows_length && case.workload != "compaction" && first.rows[0].duration_s >= 1.0
-        }),
-        Some(view::repeats(&groups)),
-    ];
-    cells.iter().any(Option::is_some).then(|| Line {
-        label: label.to_owned(),
-        about: about.into_iter().flatten().collect::<Vec<_>>().join(", "),
-        better: measure.better(),
-        cells,
-        source: Some((measure, groups.iter().map(|group| group.key.clone()).collect())),
-        is_main: false,
-    })
 }

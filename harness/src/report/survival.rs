@@ -1,33 +1,34 @@
-//! Presents the crash tests: two lines of the scorecard, a chart of the losses, and a table of all crashes.
+//! Presents the crash tests: three lines of the scorecard, a chart of the losses, and a table of all crashes.
 
 use maud::{Markup, html};
 use walrus_drivers::Deployment;
 
 use super::html::table;
-use super::scorecard::{Column, Line};
+use super::line::Line;
+use super::scorecard::Column;
 use super::view::View;
 use crate::chart::{Bar, Figure, Section};
 use crate::results::labels::{self, count};
-use crate::results::measure::{Caveat, Reading};
+use crate::results::measure::Reading;
 use crate::results::stats::Spread;
 use crate::results::survival::{Event, Outcome, Setting, SurvivalRow, outcomes};
 use crate::results::units::{seconds, thousands};
 
-/// Returns the scorecard's lines for the restart time and the loss window, each with its label.
-pub fn lines(rows: &[SurvivalRow], columns: &[Column]) -> [(&'static str, Line); 2] {
-    let line = |label: &'static str, about: &str, read: fn(&[&SurvivalRow]) -> Option<Reading>| {
+/// Returns the scorecard's lines for the restart time and the loss windows, each with its label.
+pub fn lines(rows: &[SurvivalRow], columns: &[Column]) -> [(&'static str, Line); 3] {
+    let line = |label: &'static str, about: &str, note: &str, setting, read: fn(&[&SurvivalRow]) -> Option<Reading>| {
         let cell = |column: &Column| {
-            let counts = |row: &&SurvivalRow| row.setting == Setting::Defaults && row.nodes == 1;
-            read(
-                &rows.iter().filter(counts).filter(|row| column.holds(&row.system, row.deployment)).collect::<Vec<_>>(),
-            )
+            let own = rows.iter().filter(|row| column.is(labels::system_name(&row.system), row.deployment));
+            read(&own.filter(|row| row.setting == setting && row.nodes == 1).collect::<Vec<_>>())
         };
-        let cells = columns.iter().map(cell).collect();
-        (label, Line::of_crashes(label, about, cells))
+        (label, Line::of_crashes(label, about, note, columns.iter().map(cell).collect()))
     };
+    let has_kafka = columns.iter().any(|column| column.name == "Kafka");
+    let writeback = if has_kafka { "Kafka relies on replicas, not on fsync" } else { "" };
     [
-        line("Restart after a crash", "one node, default settings", restart),
-        line("Writes lost in a power cut", "one node, default settings, worst cut", loss),
+        line("Restart after a crash", "one node, default settings", "", Setting::Defaults, restart),
+        line("Writes lost in a power cut", "one node, default settings, worst cut", writeback, Setting::Defaults, loss),
+        line("Synced writes lost in a power cut", "one node, worst cut", "", Setting::Durable, loss),
     ]
 }
 
@@ -35,8 +36,8 @@ fn restart(rows: &[&SurvivalRow]) -> Option<Reading> {
     if rows.iter().any(|row| row.is_dead()) {
         return Some(Reading::failed());
     }
-    let spread = Spread::of(&rows.iter().filter_map(|row| row.serves_after_s).collect::<Vec<_>>())?;
-    Some(Reading { spread, text: seconds(spread.median), detail: String::new(), caveats: Vec::new() })
+    // The systems go through the same crashes in the same order, so a crash's position identifies its round.
+    Reading::of((1..).zip(rows).filter_map(|(round, row)| Some((round, row.serves_after_s?))), seconds)
 }
 
 /// Returns the worst loss in the power cuts among `rows`.
@@ -57,10 +58,8 @@ fn worst_loss(rows: &[&SurvivalRow]) -> Option<Reading> {
             if is_silent { "loss not reported" } else { "loss reported" },
         ),
     };
-    let is_kafka = worst.system == "kafka" && worst.setting == Setting::Defaults && lost_s > 0.0;
-    let caveats = [is_everything.then_some(Caveat::LOST_ALL), is_kafka.then_some(Caveat::WRITEBACK)];
-    let caveats = caveats.into_iter().flatten().collect();
-    Some(Reading { spread: Spread::of(&[lost_s])?, text, detail: detail.to_owned(), caveats })
+    // If everything was lost, a later cut could have lost more.
+    Some(Reading { is_lower_bound: is_everything, detail: detail.to_owned(), ..Reading::of([(1, lost_s)], |_| text)? })
 }
 
 /// Names the nodes that crashed: `one node`, `1 of 3 nodes`.
@@ -91,7 +90,9 @@ pub fn figure(view: &View<'_>) -> Option<Figure> {
     let sections: Vec<Section> = cuts.chunk_by(|a, b| place(a) == place(b)).filter_map(section).collect();
     (!sections.is_empty()).then(|| Figure {
         title: "Writes lost in a power cut".to_owned(),
-        subtitle: "Seconds of acknowledged writes that were missing after the worst cut. Lower is better.".to_owned(),
+        subtitle: "Seconds of acknowledged writes that were missing after the worst cut. Lower is better.\n\
+            Without fsync, the loss depends on the kernel's writeback. “At least” means that everything was lost."
+            .to_owned(),
         sections,
         tick: seconds,
         plot: None,

@@ -1,82 +1,81 @@
 //! Formats the scorecard as Markdown and for a terminal.
 
-use super::scorecard::{Line, Scorecard};
-use crate::chart::Figure;
-use crate::results::measure::{Footnotes, Reading};
+use super::line::Line;
+use super::scorecard::Scorecard;
+use crate::chart::{Figure, wrap};
 
+/// The columns of a terminal that the output may fill, and the fewest of them that a label gets.
+pub const WIDTH: usize = 100;
+const LABEL_WIDTH_MIN: usize = 16;
 /// Block characters for the eighths of a column.
 const PARTS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
 
-/// Formats the scorecard and its footnotes as Markdown.
+/// Formats the scorecard as Markdown.
 pub fn markdown(card: &Scorecard) -> String {
-    let mut notes = Footnotes::default();
-    let label = |line: &Line| format!("{}<br><sub>{}</sub>", line.label, line.about);
-    let rows = rows(card, label, |_, cell| {
-        let badges =
-            cell.caveats.iter().map(|caveat| format!("`{}`<sup>{}</sup>", caveat.badge, notes.number(*caveat)));
-        let small: Vec<String> =
-            [cell.detail.clone()].into_iter().filter(|text| !text.is_empty()).chain(badges).collect();
-        format!("**{}**<br><sub>{}</sub>", cell.text, small.join(" ")).replace("<br><sub></sub>", "")
-    });
-    with_footnotes(&rows, &notes)
+    let cell = |line: &Line, column: usize| {
+        line.cells[column].as_ref().map(|cell| with_small(&format!("**{}**", cell.text), &cell.detail))
+    };
+    markdown_table(&rows(card, |line| with_small(&line.label, &line.description()), cell))
 }
 
-/// Like [`markdown`], but with one figure in each cell. The number of runs has a column of its own.
+/// Like [`markdown`], but without the conditions and with one figure in each cell.
 pub fn brief_markdown(card: &Scorecard) -> String {
-    let mut notes = Footnotes::default();
-    let cell = |_: &Line, cell: &Reading| {
-        let marks: Vec<String> = cell.caveats.iter().map(|caveat| notes.number(*caveat).to_string()).collect();
-        format!("{}<sup>{}</sup>", cell.text, marks.join(",")).replace("<sup></sup>", "")
-    };
-    let mut rows = rows(card, |line| line.label.clone(), cell);
-    let runs = card.lines.iter().map(|line| line.cells.iter().flatten().map(|cell| cell.spread.count).min());
-    let column = std::iter::once("Runs".to_owned()).chain(runs.map(|count| count.unwrap_or(0).to_string()));
-    rows.iter_mut().zip(column).for_each(|(row, cell)| row.push(cell));
-    with_footnotes(&rows, &notes)
+    let cell = |line: &Line, column: usize| line.cells[column].as_ref().map(|cell| cell.text.clone());
+    markdown_table(&rows(card, |line| with_small(&line.label, &line.note), cell))
 }
 
-/// Formats the rows of a scorecard as a Markdown table. Returns an empty string if there is only the heading.
-fn with_footnotes(rows: &[Vec<String>], notes: &Footnotes) -> String {
-    let notes: Vec<String> =
-        notes.iter().map(|(number, caveat)| format!("<sup>{number}</sup> {}", caveat.note)).collect();
-    if rows.len() == 1 { String::new() } else { format!("{}\n{}\n", markdown_table(rows), notes.join(" ")) }
+fn with_small(text: &str, small: &str) -> String {
+    if small.is_empty() { text.to_owned() } else { format!("{text}<br><sub>{small}</sub>") }
 }
 
-/// Formats the scorecard and its footnotes for a terminal.
+/// Formats the scorecard for a terminal. The labels wrap in the width that the figures leave.
 pub fn terminal(card: &Scorecard) -> String {
-    let mut notes = Footnotes::default();
-    let cell = |line: &Line, cell: &Reading| {
-        format!("{:<6} {}{}", bar(line.share(cell), 6.0), cell.text, marks(cell, &mut notes))
-    };
-    let rows = rows(card, |line| line.label.clone(), cell);
-    if card.lines.is_empty() { String::new() } else { aligned(&rows) + &footnotes(&notes) }
+    let label =
+        |line: &Line| if line.note.is_empty() { line.label.clone() } else { format!("{} ({})", line.label, line.note) };
+    let rows = rows(card, label, |line, column| Some(line.brief(column)));
+    let Some(heading) = rows.first() else { return String::new() };
+    let figures: usize = (1..heading.len()).map(|column| column_width(&rows, column) + 2).sum();
+    // Two columns are kept for the indentation of a label's further lines.
+    let label_width = WIDTH.saturating_sub(figures + 2).max(LABEL_WIDTH_MIN);
+    let mut wrapped = Vec::new();
+    for mut row in rows {
+        let mut label = wrap(&row[0], label_width).into_iter();
+        row[0] = label.next().unwrap_or_default();
+        wrapped.push(row);
+        wrapped.extend(label.map(|rest| vec![format!("  {rest}")]));
+    }
+    aligned(&wrapped)
+}
+
+/// Wraps each text to the width of a terminal.
+pub fn paragraphs(texts: impl IntoIterator<Item = String>) -> String {
+    texts.into_iter().map(|text| wrap(&text, WIDTH - 2).join("\n  ") + "\n").collect()
 }
 
 /// Draws a figure's bars for a terminal.
 pub fn bars(figure: &Figure) -> String {
-    let (mut text, mut notes) = (format!("{}\n", figure.title), Footnotes::default());
+    let mut text = format!("{}\n", figure.title);
     for section in &figure.sections {
         text.push_str(&format!("  {}\n", section.title));
         for one in &section.bars {
-            let (reading, bar) = (&one.reading, bar(one.reading.spread.median / figure.scale(), 30.0));
-            let marks = marks(reading, &mut notes);
-            text.push_str(&format!("    {:<10} {bar} {}  {}{marks}\n", one.name, reading.text, reading.detail));
+            let reading = &one.reading;
+            let bar = bar(reading.spread.median / figure.scale(), 30.0);
+            text.push_str(&format!("    {:<10} {bar} {}  {}\n", one.name, reading.text, reading.detail));
         }
     }
-    text + &footnotes(&notes)
+    text
 }
 
-/// Returns the heading and the lines of the scorecard as cells.
-fn rows(
-    card: &Scorecard,
-    label: impl Fn(&Line) -> String,
-    mut cell: impl FnMut(&Line, &Reading) -> String,
-) -> Vec<Vec<String>> {
+/// Returns the heading and the lines of the scorecard as cells, or nothing if it has no lines.
+fn rows(card: &Scorecard, label: fn(&Line) -> String, cell: fn(&Line, usize) -> Option<String>) -> Vec<Vec<String>> {
+    if card.lines.is_empty() {
+        return Vec::new();
+    }
     let names = card.columns.iter().map(|column| column.name.clone());
     let mut rows = vec![[String::new()].into_iter().chain(names).chain(card.ratio_name()).collect()];
     for line in &card.lines {
-        let cells = line.cells.iter().map(|one| one.as_ref().map_or("not run".to_owned(), |one| cell(line, one)));
-        let ratio = line.ratio().map_or("–".to_owned(), |ratio| format!("{}, {}", ratio.text, ratio.standing));
+        let cells = (0..line.cells.len()).map(|column| cell(line, column).unwrap_or_else(|| "not run".to_owned()));
+        let ratio = line.ratio.map_or("–".to_owned(), |ratio| ratio.to_string());
         rows.push([label(line)].into_iter().chain(cells).chain(card.ratio_name().map(|_| ratio)).collect());
     }
     rows
@@ -87,25 +86,21 @@ fn bar(share: f64, columns: f64) -> String {
     "█".repeat(eighths / 8) + PARTS[eighths % 8]
 }
 
-fn marks(reading: &Reading, notes: &mut Footnotes) -> String {
-    reading.caveats.iter().map(|caveat| format!(" [{}]", notes.number(*caveat))).collect()
-}
-
-fn footnotes(notes: &Footnotes) -> String {
-    notes.iter().map(|(number, caveat)| format!("[{number}] {}: {}\n", caveat.badge, caveat.note)).collect()
+fn column_width(rows: &[Vec<String>], column: usize) -> usize {
+    rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
 }
 
 /// Formats a table for a terminal, padding each column to its widest cell.
 pub fn aligned(rows: &[Vec<String>]) -> String {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let pad = |(column, cell): (usize, &String)| format!("{cell:<0$}  ", width(column));
+    let pad = |(column, cell): (usize, &String)| format!("{cell:<0$}  ", column_width(rows, column));
     rows.iter().map(|row| row.iter().enumerate().map(pad).collect::<String>().trim_end().to_owned() + "\n").collect()
 }
 
 /// Formats a table as Markdown. The first row is the heading.
-pub fn markdown_table(rows: &[Vec<String>]) -> String {
+fn markdown_table(rows: &[Vec<String>]) -> String {
+    let [heading, body @ ..] = rows else { return String::new() };
     let line = |row: &Vec<String>| {
         row.iter().map(|cell| format!("| {} ", cell.replace('|', "\\|"))).collect::<String>() + "|\n"
     };
-    format!("{}{}|\n{}", line(&rows[0]), "|---".repeat(rows[0].len()), rows[1..].iter().map(line).collect::<String>())
+    format!("{}{}|\n{}", line(heading), "|---".repeat(heading.len()), body.iter().map(line).collect::<String>())
 }

@@ -1,20 +1,19 @@
 //! A run as the report sees it: which rows belong to a case, which client drove them, and what qualifies their values.
 
 use walrus_drivers::Deployment;
+use walrus_drivers::walrus::BASELINE;
 
 use crate::chart::Tone;
 use crate::results::csv::{LoadMode, SummaryRow};
-use crate::results::measure::{Caveat, Measure, Reading};
+use crate::results::measure::{Measure, Reading};
 use crate::results::stats::Better;
 use crate::results::units::{human_us, thousands};
-use crate::results::{Results, RowGroup, RowKey, labels};
+use crate::results::{CONTROL, Results, RowGroup, RowKey, labels};
 
 /// A fixed-rate row is saturated if it uses more than this share of the machine's cores.
 const CORES_SHARE_MAX: f64 = 0.95;
 /// It is also saturated if it achieves less than this share of its rate.
 const RATE_SHARE_MIN: f64 = 0.9;
-/// Percentage points by which the stolen CPU time of compared rows may differ.
-const STEAL_DIFFERENCE_PCT_MAX: f64 = 5.0;
 
 /// The client that drove a row, in display order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,14 +39,31 @@ impl Client {
     }
 }
 
+/// A second row that runs beside each row of a system, and takes the place of the competitor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Twin {
+    /// Another build of the broker.
+    Baseline,
+    /// The same system once more, which shows how often chance gives a verdict.
+    Control,
+}
+
+impl Twin {
+    pub fn of(key: &RowKey) -> Option<Self> {
+        if key.system == BASELINE { Some(Self::Baseline) } else { key.has(CONTROL).then_some(Self::Control) }
+    }
+}
+
 /// The measurements of a run.
 pub struct View<'a> {
     pub results: &'a Results,
     /// The valid measurements, and a group of failed rows for each measurement that has no valid repeat. Sorted by
     /// system, with each system's ordinary tuned variant first.
-    groups: Vec<RowGroup<'a>>,
+    pub groups: Vec<RowGroup<'a>>,
     /// One key for each case, in the order in which they ran.
     pub cases: Vec<RowKey>,
+    /// The kind of twin rows that the run has, if any.
+    pub twin: Option<Twin>,
 }
 
 impl<'a> View<'a> {
@@ -69,10 +85,11 @@ impl<'a> View<'a> {
             let (place, name) = labels::rank(&key.system);
             (place, name.to_owned(), !key.has("tuned"), key.has("put") == (key.system == "rocksdb"), key.variant.len())
         });
-        Self { results, groups, cases }
+        let twin = groups.iter().find_map(|group| Twin::of(&group.key));
+        Self { results, groups, cases, twin }
     }
 
-    /// Returns the measurements of a case, including the ceilings and the baseline.
+    /// Returns the measurements of a case, including the ceilings.
     pub fn all(&self, case: &RowKey) -> Vec<&RowGroup<'a>> {
         self.groups.iter().filter(|group| group.key.case() == *case).collect()
     }
@@ -109,10 +126,17 @@ impl<'a> View<'a> {
         // `raft` chooses the node that a failover kills, and changes nothing in the client.
         let settings = |key: &RowKey| key.variant.replace("raft-", "");
         match (self.client(a), self.client(b)) {
-            (Client::Embedded, Client::Embedded) => true,
+            (Client::Embedded, Client::Embedded) if self.twin != Some(Twin::Control) => true,
+            // A row is compared with its own twin, and not with the twin of a faster variant.
+            (first, second) if self.twin.is_some() => first == second && without_control(a).eq(without_control(b)),
             (Client::Own, Client::Own) => a.system == b.system,
             (first, second) => first == second && settings(a) == settings(b),
         }
+    }
+
+    /// Returns the colour of a row.
+    pub fn row_tone(&self, key: &RowKey) -> Tone {
+        if Twin::of(key).is_some() { Tone::LIMIT } else { self.tone(&key.system) }
     }
 
     /// Returns the colour of a system.
@@ -129,87 +153,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Returns the value of a measure, or `None` if the row does not have it.
-    pub fn read(&self, group: &RowGroup<'_>, measure: Measure) -> Option<Reading> {
-        if !group.rows[0].is_valid() {
-            return Some(Reading::failed());
-        }
-        let spread = group.spread(|row| measure.of(row))?;
-        let median = |value: fn(&SummaryRow) -> Option<f64>, format: fn(f64) -> String| {
-            group.spread(value).map_or("–".to_owned(), |spread| format(spread.median))
-        };
-        let length = median(
-            |row| Some(row.duration_s),
-            |s| format!("{s:.0$} s", if s < 0.1 { 2 } else { usize::from(s < 10.0) }),
-        );
-        let detail = match measure {
-            Measure::RecordsPerS => {
-                format!("{} MB/s for {length}", median(|row| Some(row.payload_mb_per_s), thousands))
-            }
-            Measure::UncompressedMbPerS | Measure::RecordsPerCpuS => {
-                format!("{} records/s for {length}", median(|row| Some(row.records_per_s), thousands))
-            }
-            Measure::P99Us => {
-                format!("p50 {} · p99.9 {}", median(|row| row.p50_us, human_us), median(|row| row.p999_us, human_us))
-            }
-            Measure::CompactedMbPerS => {
-                format!("{} MB in {length}", median(|row| Some(row.payload_bytes_total as f64 / 1e6), thousands))
-            }
-            Measure::AddedMemoryMb => format!("{} MB in all", median(|row| row.peak_rss_mb, thousands)),
-            Measure::SizeAfterMb => format!("{} MB before", median(|row| row.flag_value("size_before_mb"), thousands)),
-            _ => String::new(),
-        };
-        Some(Reading { spread, text: measure.format(spread.median), detail, caveats: self.caveats(group, measure) })
-    }
-
-    fn caveats(&self, group: &RowGroup<'_>, measure: Measure) -> Vec<Caveat> {
-        let key = &group.key;
-        let has = |flag: &str| group.rows.iter().any(|row| row.has_flag(flag));
-        let is_failover = key.workload.starts_with("failover");
-        let is_speed = matches!(
-            measure,
-            Measure::RecordsPerS
-                | Measure::UncompressedMbPerS
-                | Measure::DrainPerS
-                | Measure::P99Us
-                | Measure::CommitsPerS
-        );
-        let (is_transactional, name) = (key.is_transactional(), labels::system_name(&key.system));
-        let all = [
-            // A backlog is drained at full speed, so it is meant to saturate the machine.
-            (self.is_saturated(group) && measure != Measure::DrainPerS, Caveat::SATURATED),
-            ((has("not-warm") || has("warm-up-cut")) && measure != Measure::SizeAfterMb, Caveat::NOT_WARM),
-            (has("fits-in-cache") || has("time-limit") && has("ramp_s"), Caveat::NOT_STEADY),
-            (self.results.failed().any(|row| RowKey::of(row) == *key), Caveat::SOME_FAILED),
-            (has("client-bound") && is_speed && labels::is_system(&key.system), Caveat::CLIENT_BOUND),
-            (!measure.is_size() && self.has_more_steal(group), Caveat::STOLEN),
-            (has("refused"), Caveat::REFUSED),
-            (measure == Measure::MemoryMb && name == "Kafka", Caveat::HEAP),
-            (measure == Measure::AddedMemoryMb && name == "Kafka", Caveat::CLEANER_HEAP),
-            (is_transactional && name == "Walrus" && measure != Measure::MemoryMb, Caveat::COORDINATOR_FSYNC),
-            (key.queue.is_some() && name == "Walrus" && measure != Measure::MemoryMb, Caveat::POLL_FSYNC),
-            (measure == Measure::CommitsPerS && name == "Kafka" && key.phase.is_empty(), Caveat::BACKOFF),
-            (is_failover && name == "Kafka" && key.has("session"), Caveat::SESSION),
-            (key.system == "rocksdb", Caveat::INDEX),
-        ];
-        all.into_iter().filter_map(|(applies, caveat)| applies.then_some(caveat)).collect()
-    }
-
-    /// Returns true if the hypervisor took much more CPU time from every repeat of this row than from any repeat of a
-    /// row that it is compared with. If the repeats were hit alike, their ranges already show the effect.
-    fn has_more_steal(&self, group: &RowGroup<'_>) -> bool {
-        let key = &group.key;
-        let steal_pct = |group: &RowGroup<'_>| group.spread(|row| row.steal_pct);
-        let Some(own) = steal_pct(group) else { return false };
-        let is_compared = |other: &&RowGroup<'_>| {
-            labels::system_name(&other.key.system) != labels::system_name(&key.system) && self.is_like(key, &other.key)
-        };
-        let others = self.systems(&key.case()).into_iter().filter(is_compared);
-        others.filter_map(steal_pct).any(|theirs| own.min - theirs.max > STEAL_DIFFERENCE_PCT_MAX)
-    }
-
-    /// Returns true if a fixed rate was too much for the machine or the system. Older runs lack the flag, so the row's
-    /// figures count too.
+    /// Returns true if a fixed rate was too much for the machine or the system in most rounds. Older runs lack the
+    /// flag, so the row's figures count too.
     pub fn is_saturated(&self, group: &RowGroup<'_>) -> bool {
         let cores = self.results.env["machine"]["cores"].as_f64().unwrap_or(f64::MAX);
         let is_overloaded = |row: &SummaryRow| {
@@ -219,8 +164,64 @@ impl<'a> View<'a> {
                     || cpu_s * row.records_per_s / 1e6 > CORES_SHARE_MAX * cores
             })
         };
-        group.rows.iter().any(|row| row.is_valid() && (row.has_flag("saturated") || is_overloaded(row)))
+        group.mostly(|row| row.is_valid() && (row.has_flag("saturated") || is_overloaded(row)))
     }
+}
+
+fn without_control(key: &RowKey) -> impl Iterator<Item = &str> {
+    key.variant.split('-').filter(|word| !["", CONTROL].contains(word))
+}
+
+/// Returns the value of a measure, or `None` if the row does not have it.
+pub fn read(group: &RowGroup<'_>, measure: Measure) -> Option<Reading> {
+    if !group.rows[0].is_valid() {
+        return Some(Reading::failed());
+    }
+    let reading = Reading::of(group.repeats(|row| measure.of(row)), |median| measure.format(median))?;
+    let median = |value: fn(&SummaryRow) -> Option<f64>, format: fn(f64) -> String| {
+        group.spread(value).map_or("–".to_owned(), |spread| format(spread.median))
+    };
+    let length =
+        median(|row| Some(row.duration_s), |s| format!("{s:.0$} s", if s < 0.1 { 2 } else { usize::from(s < 10.0) }));
+    let detail = match measure {
+        Measure::RecordsPerS => {
+            format!("{} MB/s for {length}", median(|row| Some(row.payload_mb_per_s), thousands))
+        }
+        Measure::UncompressedMbPerS | Measure::RecordsPerCpuS => {
+            format!("{} records/s for {length}", median(|row| Some(row.records_per_s), thousands))
+        }
+        Measure::P99Us => {
+            format!("p50 {} · p99.9 {}", median(|row| row.p50_us, human_us), median(|row| row.p999_us, human_us))
+        }
+        Measure::CompactedMbPerS => {
+            format!("{} MB in {length}", median(|row| Some(row.payload_bytes_total as f64 / 1e6), thousands))
+        }
+        Measure::AddedMemoryMb => format!("{} MB in all", median(|row| row.peak_rss_mb, thousands)),
+        Measure::SizeAfterMb => format!("{} MB before", median(|row| row.flag_value("size_before_mb"), thousands)),
+        _ => String::new(),
+    };
+    Some(Reading { detail, ..reading })
+}
+
+/// Returns what differs between the systems of these rows, and affects the measure.
+pub fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> Vec<&'static str> {
+    let keys = |name: &'static str| {
+        groups.iter().map(|group| &group.key).filter(move |key| labels::system_name(&key.system) == name)
+    };
+    let Some(case) = keys("Walrus").next() else { return Vec::new() };
+    let of_kafka = [
+        (measure == Measure::MemoryMb, "Kafka's Java heap is a setting"),
+        (measure == Measure::AddedMemoryMb, "Kafka reserves 128 MiB for it at startup"),
+        (case.is_transactional() && !measure.is_size(), "only Walrus fsyncs each commit"),
+        (case.queue.is_some() && !measure.is_size(), "only Walrus fsyncs each poll"),
+        (
+            measure == Measure::CommitsPerS && case.phase.is_empty(),
+            "librdkafka backs off 20 ms while Kafka writes markers",
+        ),
+        (keys("Kafka").any(|key| key.has("session")), "Kafka's session is cut from 9 s to 1 s"),
+    ];
+    let of_kafka = of_kafka.into_iter().filter(|(applies, _)| *applies && keys("Kafka").next().is_some());
+    of_kafka.map(|(_, note)| note).chain(keys("RocksDB").next().map(|_| "RocksDB also indexes its keys")).collect()
 }
 
 /// Returns the row that stands for a system in a comparison: its best, except that Walrus shows its slowest failover.

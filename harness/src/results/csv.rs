@@ -44,9 +44,6 @@ pub enum LoadMode {
     Tail,
 }
 
-/// A repeat is noisy if the hypervisor stole more than this percentage of CPU time.
-pub(crate) const STEAL_PCT: f64 = 2.0;
-
 /// A row of `summary.csv`: one run of one row of the plan. Metrics that do not apply are empty.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SummaryRow {

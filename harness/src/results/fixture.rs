@@ -9,8 +9,8 @@ use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
 use crate::results::survival::{Crash, Event, Setting, SurvivalRow};
 use crate::results::{csv, survival};
 
-/// Repeats of every row.
-pub const REPEATS: u32 = 3;
+/// Repeats of every row: the fewest that give a verdict.
+pub const REPEATS: u32 = 6;
 const BIG_WINDOW: &str = "1MiB";
 
 /// A builder for the contents of a results directory.
@@ -70,7 +70,7 @@ impl Fixture {
     /// Adds all repeats of a row, each off by a few percent, and applies `change` to each.
     pub fn add(&mut self, row: &SummaryRow, change: impl Fn(&mut SummaryRow)) {
         for repeat in 1..=REPEATS {
-            let noise = 1.0 + 0.03 * (f64::from(repeat) - 2.0);
+            let noise = 1.0 + 0.03 * (f64::from((repeat - 1) % 3) - 1.0);
             let mut row = SummaryRow { repeat, ..row.clone() };
             row.records_per_s *= noise;
             row.p99_us = row.p99_us.map(|us| us * noise);

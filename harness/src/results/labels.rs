@@ -5,7 +5,7 @@ use walrus_drivers::{Deployment, Durability};
 
 use crate::results::csv::SummaryRow;
 use crate::results::units::thousands;
-use crate::results::{ALTERNATING, RowKey, ZSTD};
+use crate::results::{ALTERNATING, CONTROL, RowKey, ZSTD};
 
 const SLOW_FSYNC: &str = "Every fsync of either broker takes 4 ms longer, as on a network disk.";
 
@@ -27,9 +27,14 @@ pub(crate) fn system_name(system: &str) -> &str {
     }
 }
 
-/// Returns true for a system under test, as opposed to a ceiling or the baseline build.
+/// Returns the name under which a row is compared: that of its system, unless it is the system's control.
+pub(crate) fn column_name(key: &RowKey) -> &str {
+    if key.has(CONTROL) { "Control" } else { system_name(&key.system) }
+}
+
+/// Returns true for a system under test, as opposed to a ceiling.
 pub(crate) fn is_system(system: &str) -> bool {
-    !matches!(system, "raw" | "null" | BASELINE)
+    !matches!(system, "raw" | "null")
 }
 
 /// Returns the position of a system in tables and charts.
@@ -119,7 +124,7 @@ pub(crate) fn count(count: impl ToString + Copy, noun: &str) -> String {
 /// Describes a variant: `PUT, tuned`.
 pub(crate) fn variant_name(key: &RowKey) -> String {
     let word = |word| match (word, key.system.as_str()) {
-        ("" | "light", _) | ("session", "walrus-kafka") => None,
+        ("" | "light" | CONTROL, _) | ("session", "walrus-kafka") => None,
         ("put", "rocksdb") => Some("Put"),
         ("batch", "rocksdb") => Some("WriteBatch"),
         ("put", _) => Some("PUT"),

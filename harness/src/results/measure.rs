@@ -1,4 +1,6 @@
-//! The quantities by which systems are compared, and the caveats that qualify a measured value.
+//! The quantities by which systems are compared, and their measured values.
+
+use std::collections::BTreeMap;
 
 use serde::Serialize;
 
@@ -27,7 +29,8 @@ pub enum Measure {
     GapMs,
     /// Cores that the brokers keep busy.
     ServerCores,
-    /// CPU seconds of the brokers per million records. For an embedded system, of its whole process.
+    /// CPU seconds of the brokers per million records, which is µs per record. For an embedded system, of its whole
+    /// process.
     CpuPerMillion,
     /// Peak resident memory in MB.
     MemoryMb,
@@ -62,7 +65,7 @@ impl Measure {
             "sustained" => &[Self::GapMs, Self::QuietP99Us],
             "typical-backlog" | "typical-tiered" => &[Self::DrainPerS],
             "compaction" => &[Self::CompactedMbPerCpuS, Self::AddedMemoryMb, Self::SizeAfterMb],
-            "quiet-partitions" | "codecs" | "typical-tls" => &[Self::CpuPerMillion],
+            "read" | "read-backlog" | "quiet-partitions" | "codecs" | "typical-tls" => &[Self::CpuPerMillion],
             "writes-burst" => &[Self::CpuPerMillion, Self::MemoryMb],
             _ if key.is_transactional() => &[Self::P99Us],
             _ if key.queue.is_some() => &[Self::RecordsPerCpuS],
@@ -132,6 +135,16 @@ impl Measure {
         }
     }
 
+    /// Formats a value with a short unit, for a narrow column: `1.33 M/s`.
+    pub fn brief(self, value: f64) -> String {
+        match self {
+            Self::RecordsPerS | Self::DrainPerS => format!("{}/s", human(value)),
+            Self::RecordsPerCpuS => format!("{}/CPU s", human(value)),
+            Self::CompactedMbPerCpuS => format!("{} MB/CPU s", thousands(value)),
+            _ => self.format(value),
+        }
+    }
+
     /// Formats a value with its unit.
     pub fn format(self, value: f64) -> String {
         match self {
@@ -140,7 +153,7 @@ impl Measure {
             Self::GapMs => human_us(value * 1e3),
             Self::RecordsPerCpuS => format!("{} per CPU s", thousands(value)),
             Self::ServerCores => format!("{} cores", three_digits(value)),
-            Self::CpuPerMillion => format!("{} s per million", three_digits(value)),
+            Self::CpuPerMillion => format!("{} µs/record", thousands(value)),
             Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb => format!("{} MB", thousands(value)),
             Self::CommitsPerS => format!("{} commits/s", thousands(value)),
             Self::UncompressedMbPerS | Self::CompactedMbPerS => format!("{} MB/s", thousands(value)),
@@ -149,116 +162,42 @@ impl Measure {
     }
 }
 
-/// Something that a reader must know about a value. It is shown as a badge with a footnote.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Caveat {
-    pub badge: &'static str,
-    pub note: &'static str,
-    /// Whether the value is unfit for a ratio.
-    pub prevents_ratio: bool,
-}
-
-impl Caveat {
-    pub const FAILED: Self = Self::unfit("failed", "The row failed or lost records. The raw data has the error.");
-    pub const SATURATED: Self = Self::unfit(
-        "saturated",
-        "The load exceeded what the machine or the system could handle, so there is no ratio.",
-    );
-    pub const NOT_WARM: Self = Self::plain(
-        "not warm",
-        "The warm-up ended early. The system may do better, so there is no ratio unless it is ahead.",
-    );
-    pub const NOT_STEADY: Self = Self::unfit(
-        "not steady",
-        "The run did not reach a steady state on the disk, or its partitions did not roll over, so there is no ratio.",
-    );
-    pub const OTHER_CLIENT: Self =
-        Self::unfit("own client", "The systems were driven by different clients, so there is no ratio.");
-    pub const LOST_ALL: Self =
-        Self::unfit("lost all", "The cut came before the first fsync, so a later cut could have lost more.");
-    pub const SOME_FAILED: Self = Self::plain("run failed", "One of the runs failed. The value comes from the others.");
-    pub const CLIENT_BOUND: Self = Self::plain(
-        "client-bound",
-        "The client was the bottleneck in at least one run, so the broker may be faster. If that holds for both, there \
-         is no verdict.",
-    );
-    pub const STOLEN: Self = Self::plain(
-        "stolen CPU",
-        "The hypervisor took much more CPU time from this system, so there is no verdict unless it is ahead.",
-    );
-    pub const REFUSED: Self = Self::plain("errors", "Some writes were answered with an error instead of being stored.");
-    pub const HEAP: Self = Self::plain("Java heap", "Most of this is the Java heap, whose size is a setting.");
-    pub const SESSION: Self =
-        Self::plain("1 s session", "Kafka is set to detect a failed broker in 1 s, like Walrus. Its default is 9 s.");
-    pub const WRITEBACK: Self = Self::unfit(
-        "no fsync",
-        "By default Kafka relies on replication. Its loss depends on the kernel's writeback, so there is no ratio.",
-    );
-    pub const COORDINATOR_FSYNC: Self = Self::plain(
-        "fsync",
-        "Each transaction waits for Walrus's coordinator to fsync. Kafka's coordinator does not fsync. Both \
-         acknowledge the records from the page cache.",
-    );
-    pub const POLL_FSYNC: Self = Self::plain(
-        "fsync per poll",
-        "Each poll waits until Walrus has fsynced its locks and acknowledgements. Kafka keeps locks in memory, and \
-         writes acknowledgements to the page cache.",
-    );
-    pub const BACKOFF: Self = Self::plain(
-        "client backoff",
-        "librdkafka waits 20 ms if Kafka is still writing the markers of the id's previous transaction. Two ids per \
-         producer mostly avoid that, and so does transaction version 2, which librdkafka lacks.",
-    );
-    pub const CLEANER_HEAP: Self = Self::unfit(
-        "in the heap",
-        "Kafka's cleaner works within the Java heap, where it reserves 128 MiB at startup, so there is no ratio.",
-    );
-    pub const INDEX: Self =
-        Self::plain("index", "RocksDB also maintains a searchable index of its keys. A log does not.");
-
-    const fn plain(badge: &'static str, note: &'static str) -> Self {
-        Self { badge, note, prevents_ratio: false }
-    }
-
-    const fn unfit(badge: &'static str, note: &'static str) -> Self {
-        Self { badge, note, prevents_ratio: true }
-    }
-}
-
 /// A measured value, ready for display in a cell or on a bar.
 #[derive(Debug, Clone)]
 pub struct Reading {
+    /// The value in each round, by the round's number. Empty if the row failed.
+    pub rounds: BTreeMap<u32, f64>,
     pub spread: Spread,
-    /// The value with its unit.
+    /// Whether the true value may be larger than the measured one.
+    pub is_lower_bound: bool,
+    /// The median with its unit.
     pub text: String,
     /// Secondary figures, such as MB/s and the length of the run. May be empty.
     pub detail: String,
-    pub caveats: Vec<Caveat>,
 }
 
 impl Reading {
-    /// Returns the placeholder for a row that has no valid repeat.
+    /// Summarizes `(round, value)` pairs. Returns `None` if no value is finite.
+    pub fn of(rounds: impl IntoIterator<Item = (u32, f64)>, format: impl FnOnce(f64) -> String) -> Option<Self> {
+        let rounds: Vec<(u32, f64)> = rounds.into_iter().filter(|(_, value)| value.is_finite()).collect();
+        let spread = Spread::of(&rounds.iter().map(|(_, value)| *value).collect::<Vec<_>>())?;
+        let text = format(spread.median);
+        Some(Self { rounds: rounds.into_iter().collect(), spread, is_lower_bound: false, text, detail: String::new() })
+    }
+
+    /// Returns the placeholder for a row that has no valid round.
     pub fn failed() -> Self {
         let spread = Spread { median: 0.0, min: 0.0, max: 0.0, count: 0 };
-        Self { spread, text: "no result".to_owned(), detail: String::new(), caveats: vec![Caveat::FAILED] }
-    }
-}
-
-/// The footnotes of a page or a chart, numbered in order of first use.
-#[derive(Debug, Default)]
-pub struct Footnotes(Vec<Caveat>);
-
-impl Footnotes {
-    /// Returns the number of a caveat's footnote, adding the footnote if it is new.
-    pub fn number(&mut self, caveat: Caveat) -> usize {
-        if !self.0.contains(&caveat) {
-            self.0.push(caveat);
+        Self {
+            rounds: BTreeMap::new(),
+            spread,
+            is_lower_bound: false,
+            text: "failed".to_owned(),
+            detail: String::new(),
         }
-        1 + self.0.iter().take_while(|known| **known != caveat).count()
     }
 
-    /// Returns the footnotes with their numbers.
-    pub fn iter(&self) -> impl Iterator<Item = (usize, &Caveat)> {
-        (1..).zip(&self.0)
+    pub fn is_failed(&self) -> bool {
+        self.rounds.is_empty()
     }
 }

@@ -33,6 +33,8 @@ pub const ENV_FILE: &str = "env.json";
 pub const ALTERNATING: &str = "alternating";
 /// The word in the run id of a case that compacts compressed records.
 pub const ZSTD: &str = Codec::Zstd.name();
+/// The word in the variant of a row that repeats another row unchanged, to compare a system with itself.
+pub const CONTROL: &str = "control";
 
 /// An error while reading results or generating a report.
 #[derive(Debug, thiserror::Error)]
@@ -125,7 +127,7 @@ impl Results {
             if !tries.contains_key(&key) {
                 order.push(key.clone());
             }
-            // A noisy block is rerun, and only its last attempt counts. Ceilings run several times per repeat, and all
+            // If a repeat was run again, only its last attempt counts. Ceilings run several times per repeat, and all
             // of those runs count.
             let tries = tries.entry(key).or_default();
             let place = if row.is_ceiling() { tries.len() as u32 } else { 0 };
@@ -290,6 +292,11 @@ impl<'a> RowGroup<'a> {
     /// Returns `(repeat, value)` for each row that has the value.
     pub fn repeats(&self, value: impl Fn(&SummaryRow) -> Option<f64>) -> Vec<(u32, f64)> {
         self.rows.iter().filter_map(|row| Some((row.repeat, value(row)?))).collect()
+    }
+
+    /// Returns true if more than half of the repeats have a property.
+    pub fn mostly(&self, has: impl Fn(&SummaryRow) -> bool) -> bool {
+        2 * self.rows.iter().filter(|row| has(row)).count() > self.rows.len()
     }
 
     /// Returns the spread of a value over the repeats.

@@ -1,15 +1,16 @@
-//! Statistics for comparisons: medians, ranges, per-repeat ratios and verdicts.
+//! Statistics that assume no particular distribution: medians, the estimate of a centre with its interval, and trends.
 //!
-//! To cancel out noise, two builds are compared within each repeat, whose runs are only seconds apart.
+//! The source is Hollander, Wolfe and Chicken, "Nonparametric Statistical Methods", 3rd edition.
 
-use std::fmt;
+use std::cmp::Ordering;
 
 use serde::Serialize;
 
-/// Minimum number of repeats for a verdict.
-pub const REPEATS_MIN: usize = 3;
-/// Number of repeats when comparing two builds of the broker, whose difference is expected to be small.
-pub const PAIRS: u32 = 9;
+/// The probability with which a 95% interval may miss the true value on each side.
+const TAIL: f64 = 0.025;
+/// The standard deviations beyond which a trend is significant at 1%. A report tests every line, so at 5% about half of
+/// all reports would show a false trend.
+const TREND_DEVIATIONS: f64 = 2.576;
 
 /// The median, minimum and maximum of a set of values.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
@@ -43,135 +44,134 @@ pub enum Better {
     Lower,
 }
 
-/// The result of comparing A with B over all repeats.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Verdict {
-    /// A won in every repeat.
-    Faster,
-    /// B won in every repeat.
-    Slower,
-    /// The repeats disagree, or there are fewer than [`REPEATS_MIN`].
-    NoDifferenceShown,
+/// The centre of a symmetric distribution, estimated from a sample.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Estimate {
+    /// The Hodges-Lehmann estimate: the median of the averages of all pairs of values (section 3.2).
+    pub centre: f64,
+    /// The exact 95% interval of Wilcoxon's signed-rank test (section 3.3). Ties only make it more cautious.
+    ///
+    /// `None` for fewer than six values, because five are all on the same side of the centre in 1 of 16 samples.
+    pub interval: Option<(f64, f64)>,
 }
 
-impl Verdict {
-    /// Reports a difference only if there are enough repeats and all their ratios are on the same side of 1.
-    pub fn of(ratio: &Spread, better: Better) -> Self {
-        let (above, below) = match better {
-            Better::Higher => (Self::Faster, Self::Slower),
-            Better::Lower => (Self::Slower, Self::Faster),
-        };
-        match ratio {
-            r if r.count < REPEATS_MIN => Self::NoDifferenceShown,
-            r if r.min > 1.0 => above,
-            r if r.max < 1.0 => below,
-            _ => Self::NoDifferenceShown,
-        }
-    }
-}
-
-impl fmt::Display for Verdict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Faster => "faster",
-            Self::Slower => "slower",
-            Self::NoDifferenceShown => "no difference shown",
+impl Estimate {
+    /// Estimates the centre of `values`, which may be infinite. Returns `None` if there are none.
+    pub fn of(values: &[f64]) -> Option<Self> {
+        let with_later =
+            |(index, a): (usize, &f64)| values[index..].iter().map(|b| average(*a, *b)).collect::<Vec<_>>();
+        let mut averages: Vec<f64> = values.iter().enumerate().flat_map(with_later).collect();
+        averages.sort_by(f64::total_cmp);
+        let last = averages.len().checked_sub(1)?;
+        Some(Self {
+            centre: average(averages[last / 2], averages[last.div_ceil(2)]),
+            interval: critical_rank_sum(values.len()).map(|outside| (averages[outside], averages[last - outside])),
         })
     }
 }
 
-/// Returns A ÷ B for each repeat that both have. `a` and `b` hold `(repeat, value)` pairs.
-pub fn paired_ratios(a: &[(u32, f64)], b: &[(u32, f64)]) -> Vec<f64> {
-    a.iter()
-        .filter_map(|(repeat, value)| {
-            let (_, other) = b.iter().find(|(r, _)| r == repeat)?;
-            (*other > 0.0).then(|| value / other)
-        })
-        .collect()
+/// Returns the mean of two values. Opposite infinities cancel.
+fn average(a: f64, b: f64) -> f64 {
+    let mean = f64::midpoint(a, b);
+    if mean.is_nan() { 0.0 } else { mean }
 }
 
-/// Runs a sign test. Returns true if two equal systems would produce at least `agreeing` wins in `pairs` pairs with a
-/// probability below 2.5%. With nine pairs, eight must agree.
-pub fn is_significant(agreeing: usize, pairs: usize) -> bool {
-    // `ways` is the binomial coefficient C(pairs, k).
-    let (mut ways, mut as_clear) = (1.0, 0.0);
-    for k in 0..=pairs {
-        if k >= agreeing {
-            as_clear += ways;
+/// Returns the largest sum of positive ranks that the signed-rank test of `count` values rejects, if it rejects any.
+fn critical_rank_sum(count: usize) -> Option<usize> {
+    // Each rank joins the sum with a probability of a half. Counting the ways instead would overflow at 2^count.
+    // Only the lower half of the distribution is needed.
+    let mut probabilities = vec![0.0; count * (count + 1) / 4 + 1];
+    probabilities[0] = 1.0;
+    for rank in 1..=count {
+        for sum in (0..probabilities.len()).rev() {
+            let with_rank = sum.checked_sub(rank).map_or(0.0, |rest| probabilities[rest]);
+            probabilities[sum] = f64::midpoint(probabilities[sum], with_rank);
         }
-        ways *= (pairs - k) as f64 / (k + 1) as f64;
     }
-    as_clear / 2f64.powi(pairs as i32) < 0.025
+    let mut tail = 0.0;
+    let first_accepted = probabilities.iter().position(|probability| {
+        tail += probability;
+        tail > TAIL
+    });
+    first_accepted?.checked_sub(1)
 }
 
-/// Returns A ÷ B for separate runs, whose repeats cannot be paired. The range spans the worst and the best pairing.
-pub fn unpaired_ratio(a: &[f64], b: &[f64]) -> Option<Spread> {
-    let (a, b) = (Spread::of(a)?, Spread::of(b)?);
-    if b.min <= 0.0 {
-        return None;
-    }
-    Some(Spread { median: a.median / b.median, min: a.min / b.max, max: a.max / b.min, count: a.count.min(b.count) })
+/// Returns `Greater` if the values rise significantly, and `Less` if they fall. This is the Mann-Kendall test in its
+/// normal approximation (section 8.1), with a continuity correction.
+pub fn trend(values: &[f64]) -> Ordering {
+    let pairs = values.iter().enumerate().flat_map(|(index, a)| values[index..].iter().map(move |b| b.total_cmp(a)));
+    let net_rises: i64 = pairs.map(|order| order as i64).sum();
+    let count = values.len() as f64;
+    let deviation = (count * (count - 1.0) * (2.0 * count + 5.0) / 18.0).sqrt();
+    if (net_rises.abs() - 1) as f64 > TREND_DEVIATIONS * deviation { net_rises.cmp(&0) } else { Ordering::Equal }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn eight_of_nine_pairs_are_significant_and_seven_are_not() {
-        let least = |pairs| (0..=pairs).find(|agreeing| is_significant(*agreeing, pairs));
-        // From the tables of the sign test, two-sided at 5 %.
-        assert_eq!([5, 6, 9, 15, 25].map(least), [None, Some(6), Some(8), Some(12), Some(18)]);
-    }
-
-    fn spread(values: &[f64]) -> Spread {
-        Spread::of(values).expect("values")
+    /// Returns Park and Miller's random numbers between 0 and 1, which are easy to reproduce in Python.
+    fn uniform() -> impl Iterator<Item = f64> {
+        const MODULUS: u64 = (1 << 31) - 1;
+        let states = std::iter::successors(Some(123_456_789), |state| Some(state * 48_271 % MODULUS));
+        states.map(|state| state as f64 / MODULUS as f64)
     }
 
     #[test]
-    #[allow(clippy::float_cmp)] // Exact in binary.
-    fn median_of_odd_and_even_counts() {
-        assert_eq!(spread(&[3.0, 1.0, 2.0]).median, 2.0);
-        assert_eq!(spread(&[4.0, 1.0, 2.0, 3.0]).median, 2.5);
-        assert!(Spread::of(&[]).is_none());
-        assert!(Spread::of(&[f64::NAN]).is_none());
+    fn the_median_of_an_even_count_is_between_the_middle_values() {
+        let median = |values: &[f64]| Spread::of(values).map(|spread| spread.median);
+        assert_eq!(median(&[3.0, 1.0, 2.0]), Some(2.0));
+        assert_eq!(median(&[4.0, 1.0, 2.0, 3.0]), Some(2.5));
+        assert_eq!(median(&[]), None);
+        assert_eq!(median(&[f64::NAN]), None);
+    }
+
+    /// The expected values were found by bisection on `scipy.stats.wilcoxon(values - shift, method="exact")`, version
+    /// 1.17.1: the shifts at which the two-sided p-value crosses 0.05, and at which the two rank sums balance.
+    #[test]
+    fn the_estimate_and_the_interval_agree_with_scipy() {
+        for (count, expected) in [
+            (6, "0.05380315 0.38153794 0.85940080"),
+            (7, "0.05748905 0.26188210 0.70927273"),
+            (10, "0.13393522 0.45225761 0.73000487"),
+            (25, "0.29990912 0.40249167 0.56652036"),
+            (200, "0.44357794 0.48892747 0.53055692"),
+        ] {
+            let estimate = Estimate::of(&uniform().take(count).collect::<Vec<_>>()).expect("values");
+            let (low, high) = estimate.interval.expect("an interval");
+            assert_eq!(format!("{low:.8} {:.8} {high:.8}", estimate.centre), expected, "{count} values");
+        }
     }
 
     #[test]
-    fn one_disagreeing_repeat_prevents_a_verdict() {
-        assert_eq!(Verdict::of(&spread(&[3.0, 2.0, 1.01]), Better::Higher), Verdict::Faster);
-        assert_eq!(Verdict::of(&spread(&[3.0, 2.0, 0.99]), Better::Higher), Verdict::NoDifferenceShown);
-        assert_eq!(Verdict::of(&spread(&[3.0, 2.0, 1.0]), Better::Higher), Verdict::NoDifferenceShown);
-        assert_eq!(Verdict::of(&spread(&[0.3, 0.2, 0.9]), Better::Higher), Verdict::Slower);
+    fn five_values_have_an_estimate_but_no_interval() {
+        assert_eq!(Estimate::of(&[1.0, 2.0, 3.0, 4.0, 100.0]), Some(Estimate { centre: 3.0, interval: None }));
+        assert_eq!(Estimate::of(&[]), None);
     }
 
     #[test]
-    fn for_latency_less_is_faster() {
-        assert_eq!(Verdict::of(&spread(&[0.3, 0.2, 0.9]), Better::Lower), Verdict::Faster);
-        assert_eq!(Verdict::of(&spread(&[1.3, 1.2, 1.9]), Better::Lower), Verdict::Slower);
+    fn the_interval_misses_the_centre_as_often_as_it_should_despite_outliers() {
+        const SAMPLES: usize = 10_000;
+        let mut cauchy = uniform().map(|share| (std::f64::consts::PI * (share - 0.5)).tan());
+        // Rank sums are whole numbers, so the exact probabilities are below 5%.
+        for (count, expected) in [(6, 2.0 / 64.0), (10, 50.0 / 1024.0)] {
+            let misses = (0..SAMPLES).filter(|_| {
+                let values: Vec<f64> = cauchy.by_ref().take(count).collect();
+                let (low, high) = Estimate::of(&values).and_then(|estimate| estimate.interval).expect("an interval");
+                low > 0.0 || high < 0.0
+            });
+            let share = misses.count() as f64 / SAMPLES as f64;
+            assert!((share - expected).abs() < 0.006, "{share} with {count} values");
+        }
     }
 
     #[test]
-    fn too_few_repeats_show_nothing() {
-        assert_eq!(Verdict::of(&spread(&[9.0, 8.0]), Better::Higher), Verdict::NoDifferenceShown);
-    }
-
-    #[test]
-    #[allow(clippy::float_cmp)] // Exact in binary.
-    fn ratios_pair_equal_repeats_only() {
-        let a = [(1, 10.0), (2, 30.0), (3, 50.0)];
-        let b = [(3, 10.0), (1, 10.0), (4, 1.0)];
-        let ratio = spread(&paired_ratios(&a, &b));
-        assert_eq!((ratio.min, ratio.max, ratio.count), (1.0, 5.0, 2));
-        assert!(paired_ratios(&a, &[(1, 0.0)]).is_empty());
-    }
-
-    #[test]
-    #[allow(clippy::float_cmp)] // The same division on both sides.
-    fn unpaired_ratios_take_the_extremes() {
-        let ratio = unpaired_ratio(&[10.0, 12.0, 14.0], &[10.0, 11.0, 13.0]).expect("a ratio");
-        assert!(ratio.min < 1.0 && ratio.max == 14.0 / 10.0);
-        assert_eq!(Verdict::of(&ratio, Better::Higher), Verdict::NoDifferenceShown);
+    fn a_steady_rise_or_fall_is_a_trend_and_noise_is_not() {
+        let rising = [1.0, 3.0, 2.0, 4.0, 6.0, 5.0, 7.0, 9.0, 8.0, 10.0];
+        assert_eq!(trend(&rising), Ordering::Greater);
+        assert_eq!(trend(&rising.map(|value| -value)), Ordering::Less);
+        for values in [&[1.0, 2.0, 3.0, 4.0, 5.0][..], &[1.0; 10], &uniform().take(10).collect::<Vec<_>>()] {
+            assert_eq!(trend(values), Ordering::Equal);
+        }
     }
 }

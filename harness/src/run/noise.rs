@@ -4,11 +4,13 @@ use std::collections::HashSet;
 
 use walrus_drivers::Deployment;
 
-use crate::results::csv::{STEAL_PCT, SummaryRow};
+use crate::results::csv::SummaryRow;
 use crate::results::stats::Spread;
 
 /// A repeat is noisy if `raw` changed by more than this percentage between its start and end.
 const RAW_MOVED_PCT: f64 = 10.0;
+/// It is also noisy if the hypervisor stole more than this percentage of CPU time.
+const STEAL_PCT: f64 = 2.0;
 
 fn of_block<'r>(rows: &'r [SummaryRow], ids: &HashSet<String>) -> Vec<&'r SummaryRow> {
     rows.iter().filter(|row| ids.contains(&row.run_id)).collect()

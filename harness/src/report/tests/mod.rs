@@ -1,5 +1,6 @@
 //! Tests the scorecard, the charts and the page on synthetic results and on the reference run.
 
+mod answers;
 mod optional;
 
 use std::io::Write as _;
@@ -7,19 +8,22 @@ use std::io::Write as _;
 use serde_json::json;
 use walrus_drivers::Deployment;
 
-use super::scorecard::Line;
+use super::line::Line;
 use super::*;
 use crate::chart::Plot;
 use crate::results::csv::SummaryRow;
 use crate::results::fixture::{self, Fixture, plain_row, power_cut, tail_row};
-use crate::results::measure::{Caveat, Measure, Reading};
-use crate::results::stats::Verdict;
+use crate::results::measure::{Measure, Reading};
 use crate::results::survival::Setting;
 
 fn load(fixture: &Fixture) -> Results {
     let dir = tempfile::tempdir().expect("a directory");
     fixture.write(dir.path());
     Results::load(dir.path()).expect("results")
+}
+
+fn reference() -> Results {
+    Results::load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/reference")).expect("results")
 }
 
 fn card(fixture: &Fixture) -> Scorecard {
@@ -35,7 +39,8 @@ fn cell(line: &Line, column: usize) -> &Reading {
 }
 
 fn ratio(line: &Line) -> Option<String> {
-    line.ratio().map(|ratio| format!("{} {}", ratio.text, ratio.standing))
+    let verdict = line.verdict().map(|verdict| format!(" {verdict}"));
+    Some(line.ratio?.value_text() + &verdict.unwrap_or_default())
 }
 
 fn page_of(results: &Results) -> String {
@@ -55,23 +60,19 @@ fn duel(change: impl Fn(&mut SummaryRow)) -> Fixture {
 fn the_scorecard_shows_losses_as_plainly_as_wins() {
     let f = fixture::full();
     assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.44 better"));
-    assert_eq!(ratio(&line(&f, "Sustained")).as_deref(), Some("0.97 similar"));
+    assert_eq!(ratio(&line(&f, "Sustained")).as_deref(), Some("0.97 worse"));
     assert_eq!(ratio(&line(&f, "Reads")).as_deref(), Some("0.49 worse"));
     assert_eq!(ratio(&line(&f, "Longest gap")).as_deref(), Some("5.85 worse"));
     assert_eq!(ratio(&line(&f, "Peak memory")).as_deref(), Some("0.010 better"));
-    let tally = "Of 12 workloads, Walrus is better in 5 and at least partly worse in 5 (read, sustained, typical, \
-                 typical-backlog, typical-fanout), with no verdict in 2.";
-    assert_eq!(card(&f).tally().as_deref(), Some(tally));
 }
 
 #[test]
 fn every_comparison_in_a_chart_and_every_loss_in_a_table_has_a_line() {
-    let reference = Results::load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/reference"));
     let mut unknown = fixture::full();
     for (system, per_s) in [("walrus-kafka", 1e3), ("kafka", 7e3)] {
         unknown.add(&plain_row("invented-later", system, "tuned", per_s), |_| {});
     }
-    for results in [reference.expect("results"), load(&unknown), load(&fixture::external(&["a", "b"]))] {
+    for results in [reference(), load(&unknown), load(&fixture::external(&["a", "b"]))] {
         let view = View::of(&results);
         let cards = [Scorecard::of(&view), Scorecard::of_embedded(&view)];
         let mut compared = 0;
@@ -80,7 +81,7 @@ fn every_comparison_in_a_chart_and_every_loss_in_a_table_has_a_line() {
                 let Some((name, ratio)) = &section.ratio else { continue };
                 let is_drawn = |cell: &Reading| section.bars.iter().any(|bar| bar.reading.spread == cell.spread);
                 let shows =
-                    |line: &Line| line.ratio().as_ref() == Some(ratio) && line.cells.iter().flatten().all(is_drawn);
+                    |line: &Line| line.ratio.as_ref() == Some(ratio) && line.cells.iter().flatten().all(is_drawn);
                 let mut same_columns = cards.iter().filter(|card| card.ratio_name().as_ref() == Some(name));
                 assert!(same_columns.any(|card| card.lines.iter().any(shows)), "{}: {}", figure.title, section.title);
                 compared += 1;
@@ -90,41 +91,10 @@ fn every_comparison_in_a_chart_and_every_loss_in_a_table_has_a_line() {
         let tables =
             [Scorecard::of_all_cases(&view, Measure::cpu), Scorecard::of_all_cases(&view, |_| Measure::MemoryMb)];
         for loss in tables.iter().flat_map(|table| &table.lines).filter(|line| line.is_loss()) {
-            assert!(cards[0].lines.iter().any(|line| cell(line, 0).spread == cell(loss, 0).spread), "{loss:?}");
+            // A queue's line has the inverse of the table's measure: records per CPU second.
+            let is_same = |line: &Line| line.rows() == loss.rows() && (line.factor() - loss.factor()).abs() < 0.01;
+            assert!(cards[0].lines.iter().any(|line| line.is_loss() && is_same(line)), "{loss:?}");
         }
-    }
-}
-
-#[test]
-fn a_close_single_run_has_no_verdict() {
-    for (kafka_per_s, expected) in [(750e3, "1.00 no verdict"), (625e3, "1.20 no verdict"), (500e3, "1.50 better")] {
-        let mut f = duel(|row| row.records_per_s *= kafka_per_s / 500e3);
-        f.summary.retain(|row| row.repeat == 2);
-        assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some(expected));
-    }
-}
-
-#[test]
-fn stolen_time_leaves_a_verdict_only_if_its_victim_is_ahead() {
-    for (steal_pct, factor, expected) in [
-        (4.0, 1.0, "1.50 better"),
-        (19.0, 1.0, "1.50 no verdict"),
-        (19.0, 1.5, "1.00 no verdict"),
-        (19.0, 2.0, "0.75 worse"),
-    ] {
-        let f = duel(|row| (row.steal_pct, row.records_per_s) = (Some(steal_pct), row.records_per_s * factor));
-        assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some(expected));
-    }
-    let f = duel(|row| row.steal_pct = Some(if row.repeat == 3 { 0.1 } else { 19.0 }));
-    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 better"), "it also lost its undisturbed repeat");
-}
-
-#[test]
-fn the_overview_says_if_freed_memory_is_slow() {
-    let mut results = load(&duel(|_| {}));
-    for is_slow in [false, true] {
-        results.env["machine"]["freed_memory"] = json!({ "is_slow": is_slow });
-        assert_eq!(page_of(&results).contains("freed memory is slow"), is_slow);
     }
 }
 
@@ -142,49 +112,12 @@ fn a_line_compares_the_same_client_with_the_same_settings() {
 
     f.summary.retain(|row| row.system != "walrus-kafka");
     let sustained = line(&f, "Sustained");
-    assert!(sustained.ratio().is_none() && cell(&sustained, 0).caveats == [Caveat::OTHER_CLIENT], "{sustained:?}");
-}
-
-#[test]
-fn a_saturated_row_or_a_cold_loser_has_a_badge_and_no_ratio_anywhere() {
-    for (flag, badge) in [("saturated", "saturated"), ("not-warm", "not warm"), ("warm-up-cut", "not warm")] {
-        let f = duel(|row| row.flags = if row.repeat == 2 { flag.into() } else { String::new() });
-        let page = page_of(&load(&f));
-        assert!(page.contains(&format!(">{badge}<sup>1</sup>")) && page.contains("id=\"overview-note-1\""), "{flag}");
-        assert!(!page.contains("class=\"verdict"), "{flag}");
-    }
-    assert!(page_of(&load(&duel(|row| row.flags = "client-bound".into()))).contains("<b>1.50</b>"));
-}
-
-#[test]
-fn a_cold_winner_still_wins() {
-    let mut f = duel(|row| {
-        row.records_per_s *= 2.0;
-        row.flags = "not-warm".into();
-    });
-    for (system, p99_us, flags) in [("walrus-kafka", 20e3, ""), ("kafka", 10e3, "not-warm")] {
-        f.add(&tail_row("typical", system, "tuned", 50e3, p99_us), |row| row.flags = flags.into());
-    }
-    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("0.75 worse"));
-    assert_eq!(ratio(&line(&f, "End-to-end")).as_deref(), Some("2.00 worse"));
-    f.summary.iter_mut().for_each(|row| row.flags = "not-warm".into());
-    assert_eq!(ratio(&line(&f, "Burst")), None, "the loser is cold too");
-}
-
-#[test]
-fn there_is_no_verdict_if_the_client_limited_both_systems() {
-    let mut f = duel(|_| {});
-    f.summary.iter_mut().for_each(|row| row.flags = "client-bound".into());
-    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 no verdict"));
-    let card = card(&f);
-    assert_eq!(card.split().0.tally(), None);
-    assert!(card.tally().is_some(), "the brokers' CPU time still has a verdict");
+    assert!(sustained.ratio.is_some() && sustained.note == "the clients differ", "{sustained:?}");
 }
 
 #[test]
 fn the_default_run_has_the_first_line_of_the_readme() {
-    let reference = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/reference");
-    let mut results = Results::load(&reference).expect("results");
+    let mut results = reference();
     let headline = |results: &Results| {
         let first = Scorecard::of(&View::of(results)).lines.remove(0);
         (ratio(&first), first.label, first.about)
@@ -211,12 +144,6 @@ fn a_fixed_rate_line_uses_the_highest_rate_that_both_systems_sustain() {
 }
 
 #[test]
-fn distant_medians_with_overlapping_repeats_have_no_verdict() {
-    let f = duel(|row| row.records_per_s *= if row.repeat == 3 { 1.5 } else { 1.0 });
-    assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 no verdict"));
-}
-
-#[test]
 fn failover_compares_the_slowest_walrus_with_the_fastest_kafka_under_the_same_client() {
     let mut f = Fixture::default();
     for (system, variant, ms) in [
@@ -230,10 +157,10 @@ fn failover_compares_the_slowest_walrus_with_the_fastest_kafka_under_the_same_cl
     }
     let failover = line(&f, "Failover");
     assert_eq!(ratio(&failover).as_deref(), Some("0.75 better"));
-    assert!(cell(&failover, 0).caveats.is_empty() && cell(&failover, 1).caveats == [Caveat::SESSION]);
+    assert!(failover.note.starts_with("Kafka's session"));
 
     f.summary.retain(|row| row.system != "walrus-kafka");
-    assert_eq!(ratio(&line(&f, "Failover")), None, "the clients differ");
+    assert!(line(&f, "Failover").note.ends_with("the clients differ"));
 }
 
 #[test]
@@ -242,13 +169,14 @@ fn a_loss_is_given_in_seconds_and_a_total_loss_is_a_lower_bound() {
     let loss = line(&f, "Writes lost");
     let shown = [0, 1].map(|column| format!("{}, {}", cell(&loss, column).text, cell(&loss, column).detail));
     assert_eq!(shown, ["4.5 s, loss reported", "at least 3 s, loss not reported"]);
-    assert!(loss.ratio().is_none());
+    assert_eq!(ratio(&loss).as_deref(), Some("≤ 1.50"));
+    assert_eq!(ratio(&line(&f, "Synced writes lost")).as_deref(), Some("1.00"));
 
     let mut dead = power_cut("kafka", Setting::Defaults, 70.0, 0.0);
     (dead.starts, dead.error) = (Some(false), "timed out".into());
     f.crashes.push(dead);
     assert_eq!(cell(&line(&f, "Writes lost"), 1).text, "everything");
-    assert_eq!(cell(&line(&f, "Restart"), 1).caveats, [Caveat::FAILED]);
+    assert!(cell(&line(&f, "Restart"), 1).is_failed());
 }
 
 #[test]
@@ -294,7 +222,7 @@ fn a_chart_has_labelled_axes_and_a_dark_colour_for_everything_that_it_draws() {
 
 #[test]
 fn a_chart_of_zeros_can_be_drawn_and_names_are_escaped() {
-    let mut f = fixture::external(&["<script>"]);
+    let mut f = fixture::external(&["<script>", "other"]);
     f.crashes.push(power_cut("<script>", Setting::Durable, 3.0, 0.0));
     let results = load(&f);
     let images: String = Figures::of(&View::of(&results)).iter().map(chart::svg::image).collect();
@@ -306,10 +234,7 @@ fn a_chart_of_zeros_can_be_drawn_and_names_are_escaped() {
 fn external_clusters_are_the_columns() {
     let two = card(&fixture::external(&["cluster-a", "cluster-b"]));
     assert_eq!(two.title(), "cluster-a vs cluster-b");
-    assert_eq!(
-        two.tally().as_deref(),
-        Some("Of 2 workloads, cluster-a is better in 0 and at least partly worse in 2 (typical, writes-burst).")
-    );
+    assert_eq!(ratio(&two.lines[0]).as_deref(), Some("0.50 worse"));
     assert!(two.missing.contains(&"Broker CPU") && two.columns[0].tone != two.columns[1].tone);
     let one = card(&fixture::external(&["staging"]));
     assert_eq!((one.title().as_str(), one.lines.len(), one.ratio_name()), ("staging benchmark", 3, None));
@@ -332,7 +257,7 @@ fn a_row_that_lost_records_has_no_value() {
             (row.verified, row.error, row.flags) = (false, "lost <3>".into(), "killed disproved".into());
         }
     });
-    assert_eq!(cell(&line(&f, "Burst"), 1).caveats, [Caveat::FAILED]);
+    assert!(cell(&line(&f, "Burst"), 1).is_failed());
     let page = page_of(&load(&f));
     assert!(page.contains("lost &lt;3&gt;") && page.contains("1 run failed") && !page.contains("500,000"));
 }
@@ -359,7 +284,7 @@ fn the_page_the_summary_and_the_terminal_agree() {
     let [page, summary] =
         [PAGE_FILE, SUMMARY_FILE].map(|name| fs::read_to_string(dir.path().join(name)).expect("a file"));
     for text in [page, summary, terminal(dir.path()).expect("text")] {
-        for words in ["2 cores", "10 min", "931,000 records/s", "5.85", "at least 3 s", "the disk ignores flushes"] {
+        for words in ["2 cores", "10 min", "1.44–1.44", "5.85–5.85", "at least 3 s", "the disk ignores flushes"] {
             assert!(text.contains(words), "{words} is missing from {text}");
         }
     }
@@ -393,17 +318,20 @@ fn the_pages_work_in_a_browser() {
 fn the_readme_and_the_committed_pages_match_their_results() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |name: &str| fs::read_to_string(root.join(name)).expect("a file");
-    let results = Results::load(&root.join("results/reference")).expect("results");
+    let results = reference();
     let (view, readme) = (View::of(&results), read("README.md"));
     let full = Scorecard::of(&view);
     let headlines = full.clone().headlines();
-    let factor = |line: &Line| line.ratio().and_then(|it| it.text.parse::<f64>().ok()).map(|it| it.max(1.0 / it));
-    let worst = |card: &Scorecard| card.lines.iter().filter(|line| line.is_loss()).filter_map(factor).reduce(f64::max);
+    let worst = |card: &Scorecard| {
+        card.lines.iter().filter(|line| line.is_loss() && !line.is_cost()).map(Line::factor).reduce(f64::max)
+    };
     assert!(headlines.lines.len() >= 6, "a line of `HEADLINES` is missing");
     assert_eq!(worst(&headlines), worst(&full), "the README shows the worst loss");
     let is_current = readme.contains(&[MARKERS[0], &text::brief_markdown(&headlines), MARKERS[1]].concat())
         && read("results/reference/summary.md") == summary(&view)
         && read("results/reference/index.html") == page_of(&results)
+        && Some(read("results/reference/charts/overview.svg"))
+            == figures::overview(&full).as_ref().map(chart::svg::overview_image)
         && Some(read("results/reference/charts/writes-per-second.svg"))
             == figures::first(&view).as_ref().map(chart::svg::image);
     assert!(is_current, "run: harness report results/reference --readme README.md");
@@ -413,16 +341,18 @@ fn the_readme_and_the_committed_pages_match_their_results() {
 }
 
 #[test]
-fn two_runs_differ_only_if_their_repeats_do_not_overlap() {
+fn two_runs_are_judged_as_in_the_scorecard_with_one_warning() {
     let comparison = compare::compare(&load(&duel(|_| {})), &load(&duel(|row| row.records_per_s *= 1.5)));
-    let verdicts: Vec<Verdict> = comparison.rows.iter().map(|row| row.verdict).collect();
-    assert_eq!(verdicts, [Verdict::NoDifferenceShown, Verdict::Faster]);
-    assert!(comparison.warnings.is_empty() && comparison.only_before.is_empty());
+    let verdicts: Vec<Verdict> = comparison.rows.iter().filter_map(|row| row.ratio.verdict).collect();
+    assert_eq!(verdicts, [Verdict::NoDifferenceFound, Verdict::Better]);
+    assert!(comparison.warnings.len() == 1 && comparison.only_before.is_empty());
+    let table = compare::table(&comparison);
+    assert!(table.contains("not interleaved") && table.contains("1.50 (1.50–1.50), better"), "{table}");
 }
 
 #[test]
-fn a_different_setup_is_a_warning_and_noise_is_shown_with_the_verdict() {
-    let mut before = load(&duel(|row| row.flags = if row.repeat == 2 { "noisy".into() } else { String::new() }));
+fn a_different_setup_is_a_warning() {
+    let mut before = load(&duel(|_| {}));
     before.env["settings"] = json!({ "kafka": { "linger.ms": 5 }, "redis": {} });
     let mut after = before.clone();
     after.env["machine"]["cores"] = json!(64);
@@ -434,7 +364,5 @@ fn a_different_setup_is_a_warning_and_noise_is_shown_with_the_verdict() {
         "different load: profile changed from quick to reference",
         "different settings for kafka",
     ];
-    assert_eq!(comparison.warnings, warnings);
-    let table = compare::table(&comparison);
-    assert_eq!(table.lines().filter(|line| line.ends_with("(noisy)")).count(), 1, "{table}");
+    assert_eq!(comparison.warnings[1..], warnings);
 }

@@ -32,10 +32,10 @@ fn the_overview_folds_optional_workloads_unless_the_run_has_no_others() {
             f.add(&plain_row("typical-tls", system, "tuned", per_s), |_| {});
         }
         let page = page_of(&load(&f));
-        let (above, _) = page.split_once("Typical workload over TLS").expect("the line");
+        let (above, _) = page.split_once("<th scope=\"row\">Typical workload over TLS").expect("the line");
         assert_eq!(above.contains("<details>"), is_folded);
-        assert_eq!(above.contains("of them worse</summary>"), is_folded, "the fold must not hide a loss");
-        assert!(above.contains("typical-tls"), "the tally names the workload");
+        assert_eq!(above.contains("of them</summary>"), is_folded, "the fold must not hide a loss");
+        assert!(above.contains("over TLS"), "the chart names the workload");
     }
 }
 
@@ -56,18 +56,18 @@ fn both_cases_of_transactions_are_shown_and_say_that_only_walrus_fsyncs() {
     let exactly = |label: &str| card(&f).lines.into_iter().find(|line| line.label == label).expect("the line");
     let [one, two] = ["Transactions", "Transactions, two ids each"].map(exactly);
     assert_eq!([ratio(&one), ratio(&two)].map(Option::unwrap_or_default), ["4.00 better", "0.80 worse"]);
-    assert!(cell(&one, 1).caveats == [Caveat::BACKOFF] && cell(&two, 1).caveats.is_empty());
+    assert!(one.note.contains("backs off") && !two.note.contains("backs off"));
     for line in [one, two, line(&f, "Transactions: p99")] {
-        assert_eq!(cell(&line, 0).caveats, [Caveat::COORDINATOR_FSYNC]);
+        assert!(line.note.starts_with("only Walrus fsyncs"));
     }
     let results = load(&f);
     for text in [page_of(&results), summary(&View::of(&results)), text::terminal(&card(&f))] {
-        assert!(text.contains(Caveat::COORDINATOR_FSYNC.note), "{text}");
+        assert!(text.contains("fsyncs"), "{text}");
     }
 }
 
 #[test]
-fn compaction_has_ratios_for_speed_and_cpu_but_not_for_memory() {
+fn compaction_has_ratios_for_speed_cpu_and_memory() {
     let mut f = Fixture::default();
     for (system, per_s, flags) in
         [("walrus-kafka", 1e6, "mb_per_cpu_s=900 added_rss_mb=70"), ("kafka", 5e5, "mb_per_cpu_s=300 added_rss_mb=1")]
@@ -75,7 +75,8 @@ fn compaction_has_ratios_for_speed_and_cpu_but_not_for_memory() {
         f.add(&plain_row("compaction", system, "tuned", per_s), |row| row.flags = flags.into());
     }
     let ratios: Vec<String> = card(&f).lines.iter().map(|line| ratio(line).unwrap_or_default()).collect();
-    assert_eq!(ratios, ["2.00 better", "3.00 better", ""]);
+    assert_eq!(ratios, ["70.0 worse", "2.00 better", "3.00 better"]);
+    assert!(line(&f, "Compaction: added").note.contains("at startup"));
     assert!(page_of(&load(&f)).contains("Compaction per CPU second of the broker"));
 }
 
@@ -130,7 +131,7 @@ fn each_codec_has_its_own_lines_and_charts_for_throughput_and_cpu() {
 }
 
 #[test]
-fn quiet_partitions_have_a_ratio_only_at_a_rate_that_saturates_neither_broker() {
+fn quiet_partitions_have_a_ratio_even_at_a_rate_that_saturates_a_broker() {
     let mut f = Fixture::default();
     for per_s in [500.0, 2000.0] {
         for (system, cpu_s) in [("walrus-kafka", 150.0), ("kafka", 750.0)] {
@@ -142,6 +143,6 @@ fn quiet_partitions_have_a_ratio_only_at_a_rate_that_saturates_neither_broker() 
     }
     let lines = card(&f).lines;
     assert_eq!(lines.len(), 4);
-    assert!(lines.iter().all(|line| line.ratio().is_some() == line.label.contains(" 500 records/s")), "{lines:?}");
+    assert!(lines.iter().all(|line| line.ratio.is_some()), "{lines:?}");
     assert_eq!(ratio(&line(&f, "Quiet partitions, 500 records/s: CPU")).as_deref(), Some("0.20 better"));
 }

@@ -1,0 +1,191 @@
+//! A line of the scorecard: one measure under one load, with a value for each system and the ratio of the first two.
+
+use super::view::{self, Client, View};
+use crate::results::csv::LoadMode;
+use crate::results::measure::{Measure, Reading};
+use crate::results::stats::Better;
+use crate::results::units::seconds;
+use crate::results::verdict::{Ratio, Verdict};
+use crate::results::{RowGroup, RowKey, labels};
+
+/// What a line is about, in the order of the overview.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Category {
+    Writes,
+    Reads,
+    Latency,
+    Cost,
+    Failures,
+    Transactions,
+    Queues,
+    Compaction,
+}
+
+impl Category {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Writes => "Writes",
+            Self::Reads => "Reads",
+            Self::Latency => "Latency",
+            Self::Cost => "Cost",
+            Self::Failures => "Failures",
+            Self::Transactions => "Transactions",
+            Self::Queues => "Queues",
+            Self::Compaction => "Compaction",
+        }
+    }
+}
+
+/// One measure under one load.
+#[derive(Debug, Clone)]
+pub struct Line {
+    pub label: String,
+    /// The conditions: client, load and rounds.
+    pub about: String,
+    /// What differs between the systems, such as a guarantee. It is shown wherever the label is, and may be empty.
+    pub note: String,
+    pub better: Better,
+    /// One cell for each column. `None` if the system did not run.
+    pub cells: Vec<Option<Reading>>,
+    /// The first column ÷ the second. `None` only if one of them failed or did not run.
+    pub ratio: Option<Ratio>,
+    /// The measure and the rows that the cells come from. `None` for the crash tests.
+    pub source: Option<(Measure, Vec<RowKey>)>,
+    /// Whether the page shows the line without a click.
+    pub is_main: bool,
+}
+
+impl Line {
+    /// Builds a line from the row of each column. Returns `None` if no row has the measure.
+    pub fn of(view: &View<'_>, chosen: &[Option<&RowGroup<'_>>], measure: Measure, label: &str) -> Option<Self> {
+        let groups: Vec<&RowGroup<'_>> = chosen.iter().flatten().copied().collect();
+        let first = groups.first()?;
+        let case = first.key.case();
+        let is_like = groups.iter().all(|group| view.is_like(&first.key, &group.key));
+        let cells: Vec<Option<Reading>> = chosen.iter().map(|group| view::read((*group)?, measure)).collect();
+        let length = first.spread(|row| Some(row.duration_s)).map(|length| seconds(length.median.round()));
+        let conditions: Vec<String> = labels::conditions(&case).filter(|words| !label.contains(words)).collect();
+        let about = [
+            (case.workload == "typical" && !label.starts_with(&labels::case_title(&case)))
+                .then(|| case.workload.clone()),
+            is_like.then(|| client_name(view, &first.key)),
+            Some(conditions.join(", ")).filter(|words| !words.is_empty()),
+            length.filter(|_| {
+                let shows_length = matches!(measure, Measure::RecordsPerS | Measure::UncompressedMbPerS);
+                !shows_length && case.workload != "compaction" && first.rows[0].duration_s >= 1.0
+            }),
+            Some(view::repeats(&groups)),
+        ];
+        let mut notes = view::notes(&groups, measure);
+        notes.extend((!is_like).then_some("the clients differ"));
+        cells.iter().any(Option::is_some).then(|| Self {
+            label: label.to_owned(),
+            about: about.into_iter().flatten().collect::<Vec<_>>().join(", "),
+            note: notes.join("; "),
+            better: measure.better(),
+            ratio: ratio(&cells, measure.better()),
+            cells,
+            source: Some((measure, groups.iter().map(|group| group.key.clone()).collect())),
+            is_main: false,
+        })
+    }
+
+    /// Creates a line of the crash tests, in which lower is better.
+    pub fn of_crashes(label: &str, about: &str, note: &str, cells: Vec<Option<Reading>>) -> Self {
+        Self {
+            label: label.into(),
+            about: about.into(),
+            note: note.into(),
+            better: Better::Lower,
+            ratio: ratio(&cells, Better::Lower),
+            cells,
+            source: None,
+            is_main: true,
+        }
+    }
+
+    pub fn verdict(&self) -> Option<Verdict> {
+        self.ratio?.verdict
+    }
+
+    /// Returns true if the first column is worse than the second, or behind it in too few runs for a verdict.
+    pub fn is_loss(&self) -> bool {
+        self.ratio.is_some_and(|ratio| ratio.lead().is_lt())
+    }
+
+    /// Returns true for a line about CPU time or space, as opposed to speed.
+    pub fn is_cost(&self) -> bool {
+        self.source.as_ref().is_some_and(|(measure, _)| measure.is_cpu() || measure.is_size())
+    }
+
+    /// Returns true for a line about memory or disk space.
+    pub fn is_size(&self) -> bool {
+        self.source.as_ref().is_some_and(|(measure, _)| measure.is_size())
+    }
+
+    /// Returns the factor between the first two columns, which is at least 1 whichever is ahead.
+    pub fn factor(&self) -> f64 {
+        self.ratio.map_or(1.0, |ratio| ratio.factor())
+    }
+
+    /// Returns the rows that the cells come from, in the order of the columns.
+    pub fn rows(&self) -> &[RowKey] {
+        self.source.as_ref().map_or(&[], |(_, rows)| rows)
+    }
+
+    pub fn workload(&self) -> &str {
+        self.rows().first().map_or(crate::results::survival::NAME, |row| &row.workload)
+    }
+
+    pub fn category(&self) -> Category {
+        let Some((measure, rows)) = &self.source else { return Category::Failures };
+        let key = &rows[0];
+        match measure {
+            _ if key.is_transactional() => Category::Transactions,
+            _ if key.queue.is_some() => Category::Queues,
+            _ if key.workload == "compaction" => Category::Compaction,
+            _ if self.is_cost() => Category::Cost,
+            _ if key.workload.starts_with("failover") => Category::Failures,
+            Measure::P99Us | Measure::QuietP99Us | Measure::GapMs => Category::Latency,
+            _ if key.load_mode == LoadMode::Read || *measure == Measure::DrainPerS => Category::Reads,
+            _ => Category::Writes,
+        }
+    }
+
+    /// Returns the conditions, followed by the note.
+    pub fn description(&self) -> String {
+        if self.note.is_empty() { self.about.clone() } else { format!("{}; {}", self.about, self.note) }
+    }
+
+    /// Formats the value of a column where space is short.
+    pub fn brief(&self, column: usize) -> String {
+        match (&self.cells[column], &self.source) {
+            (None, _) => "not run".to_owned(),
+            (Some(cell), Some((measure, _))) if !cell.is_failed() => measure.brief(cell.spread.median),
+            (Some(cell), _) => cell.text.clone(),
+        }
+    }
+
+    /// Returns the length of a cell's bar, from 0 to 1.
+    pub fn share(&self, cell: &Reading) -> f64 {
+        let most = self.cells.iter().flatten().map(|cell| cell.spread.median).fold(f64::MIN_POSITIVE, f64::max);
+        cell.spread.median / most
+    }
+}
+
+/// Returns the line whose first two columns differ by the largest factor.
+pub fn largest<'l>(lines: impl Iterator<Item = &'l Line>) -> Option<&'l Line> {
+    lines.max_by(|a, b| a.factor().total_cmp(&b.factor()))
+}
+
+/// Names the client of a row. A system's own protocol can be used in several ways, which only the variant tells apart.
+pub fn client_name(view: &View<'_>, key: &RowKey) -> String {
+    match view.client(key) {
+        Client::Own => labels::variant_name(key),
+        client => client.name().to_owned(),
+    }
+}
+
+fn ratio(cells: &[Option<Reading>], better: Better) -> Option<Ratio> {
+    Ratio::of(cells.first()?.as_ref()?, cells.get(1)?.as_ref()?, better)
+}

@@ -1,0 +1,146 @@
+//! Tests what a reader is told first: the sentences, the caveats, the chart of the whole result and the terminal. Also
+//! tests the runs whose second column is a baseline or a control.
+
+use walrus_drivers::walrus::BASELINE;
+
+use super::*;
+use crate::results::CONTROL;
+
+fn sentences(results: &Results) -> Vec<String> {
+    let view = View::of(results);
+    findings::sentences(&view, &Scorecard::of(&view))
+}
+
+fn caveats(fixture: &Fixture) -> Vec<String> {
+    findings::caveats(&View::of(&load(fixture)), &card(fixture))
+}
+
+#[test]
+fn the_sentences_name_wins_and_losses_with_and_without_verdicts() {
+    let mut results = load(&fixture::full());
+    for (rounds, win, loss) in [(6, "Walrus is better in", "It is worse in"), (3, "Walrus is ahead in", "is behind in")]
+    {
+        results.rows.retain(|row| row.repeat <= rounds);
+        let [wins, losses, _] = &sentences(&results)[..] else { panic!("three sentences") };
+        assert!(wins.starts_with(win) && wins.contains("“Peak memory” (17.7 MB against 1,700 MB"), "{wins}");
+        assert!(losses.contains(loss) && losses.contains("page cache” (2.4 M/s against 4.9 M/s)"), "{losses}");
+        assert_eq!(page_of(&results).contains("class=\"verdict"), rounds == 6);
+    }
+}
+
+#[test]
+fn the_last_sentence_says_what_is_odd_about_the_machine() {
+    let mut results = load(&duel(|_| {}));
+    assert_eq!(sentences(&results)[2], "On this machine, clients and brokers share 2 cores.");
+    results.env["machine"] = json!({ "cores": 8, "pinned": {}, "freed_memory": { "is_slow": true } });
+    results.rows[0].steal_pct = Some(19.0);
+    assert!(
+        sentences(&results)[2].starts_with("On this machine, freed memory is slow and the hypervisor stole up to 19%")
+    );
+}
+
+#[test]
+fn a_caveat_needs_most_rounds_appears_once_and_changes_no_verdict() {
+    for (flag, words) in [("saturated", "no headroom"), ("not-warm", "Not warm"), ("client-bound", "the bottleneck")] {
+        for (flagged, mentions) in [(3, 0), (4, 1)] {
+            let f = duel(|row| row.flags = if row.repeat <= flagged { flag.into() } else { String::new() });
+            assert_eq!(page_of(&load(&f)).matches(words).count(), mentions, "{flag}");
+            assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 better"));
+        }
+    }
+}
+
+#[test]
+fn a_system_that_gains_from_round_to_round_was_not_warm() {
+    let faster = duel(|row| row.records_per_s *= f64::from(row.repeat));
+    let cheaper = duel(|row| row.cpu_s_per_million_server = Some(9.0 / f64::from(row.repeat)));
+    for f in [faster, cheaper] {
+        assert_eq!(caveats(&f), ["Not warm, so it may do better: Kafka in “Burst writes”."]);
+    }
+    let mut f = duel(|_| {});
+    f.summary.iter_mut().for_each(|row| row.records_per_s *= f64::from(1 << row.repeat));
+    assert!(caveats(&f).is_empty(), "the machine became faster for both");
+}
+
+#[test]
+fn every_line_has_a_ratio_and_the_overview_has_every_workload_that_loses() {
+    for results in [reference(), load(&fixture::full())] {
+        let card = Scorecard::of(&View::of(&results));
+        let shown = card.overview().lines;
+        assert!(shown.len() < card.lines.len() && card.compared().all(|line| line.ratio.is_some()));
+        for loss in card.lines.iter().filter(|line| line.is_loss()) {
+            assert!(shown.iter().any(|line| line.is_loss() && line.workload() == loss.workload()), "{loss:?}");
+            assert!(loss.verdict().is_none() || shown.iter().any(|line| line.source == loss.source), "{loss:?}");
+        }
+    }
+}
+
+#[test]
+fn a_win_is_drawn_to_the_right_whether_its_measure_is_better_high_or_low() {
+    let overview = figures::overview(&card(&duel(|row| row.cpu_s_per_million_server = Some(0.7)))).expect("a chart");
+    let image = chart::svg::overview_image(&overview);
+    let dots = image.split("<circle cx=\"").filter_map(|rest| rest.split('"').next()?.parse().ok());
+    let mut dots: Vec<u32> = dots.collect();
+    dots.dedup();
+    let [more_writes, more_cpu, same_memory] = dots[..] else { panic!("{dots:?}") };
+    assert!(more_cpu < same_memory && same_memory < more_writes, "{dots:?}");
+    assert!(["1.50× better", "1.33× worse", "750 k/s", "← Kafka is better"].iter().all(|words| image.contains(words)));
+}
+
+#[test]
+fn the_terminal_fits_its_width_and_answers_one_case_at_a_time() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let f = fixture::full();
+    f.write(dir.path());
+    for dir in [dir.path(), &reference().dir] {
+        let text = terminal(dir).expect("text");
+        assert!(text.lines().all(|line| line.chars().count() <= text::WIDTH) && !text.contains("_ms="), "{text}");
+    }
+    let burst = answers(dir.path(), &RowKey::of(&f.summary[0]).case()).expect("text");
+    for words in ["931 k/s", "646 k/s", "1.44 (1.44–1.44), better", "Walrus ÷ RocksDB"] {
+        assert!(burst.contains(words) && !burst.contains("Sustained"), "{burst}");
+    }
+}
+
+#[test]
+fn any_system_is_compared_with_its_control() {
+    for (system, variant, name) in [
+        ("kafka", "light-tuned", "Kafka"),
+        ("walrus-kafka", "tuned", "Walrus"),
+        ("walrus", "put-tuned", "Walrus"),
+        ("rocksdb", "batch-tuned", "RocksDB"),
+        ("redis", "tuned", "Redis"),
+    ] {
+        let mut f = Fixture::default();
+        f.add(&plain_row("writes-burst", system, &format!("{variant}-{CONTROL}"), 1e6), |row| row.records_per_s *= 2.0);
+        f.add(&plain_row("writes-burst", system, variant, 1e6), |_| {});
+        assert_eq!(card(&f).ratio_name(), Some(format!("{name} ÷ Control")));
+        assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("0.50 worse"));
+        let results = load(&f);
+        let view = View::of(&results);
+        for text in [page_of(&results), summary(&view)] {
+            assert!(text.contains("1 of 3 lines were called better or worse"), "{text}");
+        }
+        assert!(baseline::verdicts(&view).is_empty(), "a control does not affect the exit code");
+    }
+}
+
+#[test]
+fn each_variant_is_compared_with_its_own_baseline_and_only_speed_decides() {
+    let mut f = Fixture::default();
+    for (system, variant, new_per_s, old_per_s) in [
+        ("walrus-kafka", "light-tuned", 1e6, 1e6),
+        ("walrus", "put-tuned", 3e6, 2e6),
+        ("walrus", "append-tuned", 9e5, 1e6),
+    ] {
+        f.add(&plain_row("writes-burst", system, variant, new_per_s), |_| {});
+        f.add(&plain_row("writes-burst", BASELINE, variant, old_per_s), |_| {});
+    }
+    f.add(&plain_row("writes-burst", "kafka", "light-tuned", 9e6), |_| {});
+    let verdicts = |f: &Fixture| baseline::verdicts(&View::of(&load(f)));
+    assert_eq!(verdicts(&f), [Verdict::NoDifferenceFound, Verdict::Worse, Verdict::Better].map(Some));
+    f.summary.retain(|row| row.repeat > 1);
+    assert_eq!(verdicts(&f), [None; 3], "five rounds are too few");
+    f.summary.iter_mut().for_each(|row| row.verified = row.system == BASELINE);
+    assert_eq!(verdicts(&f), [None; 3], "this build failed");
+}
