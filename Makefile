@@ -16,6 +16,12 @@ PROFILE ?= quick
 BENCH_DIR ?=
 OUT ?=
 WORKLOAD ?=
+# More rounds give narrower intervals: ROUNDS=20. CONTROL=kafka compares a system with itself. VERBOSE=1 prints every run.
+ROUNDS :=
+CONTROL :=
+VERBOSE :=
+RUN_OPTIONS = $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(filter-out 0,$(VERBOSE)),--verbose) \
+  $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT))
 # Measure running Kafka-compatible clusters instead: make bench-all BOOTSTRAP=a:9092,b:9092 REPLICAS=3
 # Compare two, with optional names: make bench-all BOOTSTRAP="old=a:9092,b:9092 new=c:9092,d:9092"
 # These two are read only from the command line, so that an exported BOOTSTRAP cannot load a production cluster.
@@ -258,7 +264,7 @@ needs-root:
 ##@ Benchmark
 
 bench-all: $(if $(BOOTSTRAP),probe) setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
-	$(HARNESS) run --profile $(PROFILE) $(if $(BOOTSTRAP),,--yes) $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT)) \
+	$(HARNESS) run --profile $(PROFILE) $(if $(BOOTSTRAP),,--yes) $(RUN_OPTIONS) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(CONTROL),--control $(CONTROL)) \
 	  $(if $(BOOTSTRAP),--bootstrap '$(BOOTSTRAP)') $(if $(REPLICAS),--replicas $(REPLICAS))
 
 # Rejects a wrong address before the long build.
@@ -267,12 +273,12 @@ probe: | setup
 
 # The baseline needs its own target directory: in a shared one, cargo treats two checkouts of a package as the same
 # package and may leave the wrong binary behind.
-bench-baseline: build $(LIBRDKAFKA_CONFIG) ## Compare the broker with revision REV in nine interleaved pairs per row
+bench-baseline: build $(LIBRDKAFKA_CONFIG) ## Compare the broker with revision REV in interleaved rounds
 	mkdir -p $(BASELINE) && git archive $(REV) | tar -x -C $(BASELINE)
 	cd $(BASELINE) && CARGO_TARGET_DIR=$(BASELINE)/target cargo build --release --bin walrus
 	$(PLAIN) build $(WITH_LIBRDKAFKA) --profile measure -p walrus-harness --no-default-features --features kafka
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
-	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(if $(OUT),--out $(OUT))
+	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(RUN_OPTIONS)
 
 bench-micro: ## Run the engine's micro-benchmarks
 	$(PLAIN) bench -p walrus-benches

@@ -385,6 +385,10 @@ pub trait Producer: Send {
     }
     /// Sends all batched records now, before the run drains.
     fn flush(&mut self) -> Result<(), DriverError>;
+    /// Returns the interface for building batches ahead of time, if this client has one.
+    fn as_prebuilder(&mut self) -> Option<&mut dyn Prebuilder> {
+        None
+    }
     /// Begins a transaction. The setup must have [`Usage::Transactions`].
     fn begin_transaction(&mut self) -> Result<(), DriverError> {
         Err(needs_librdkafka("transactions need"))
@@ -394,6 +398,17 @@ pub trait Producer: Send {
     fn end_transaction(&mut self, _commit: bool) -> Result<(), DriverError> {
         Err(needs_librdkafka("transactions need"))
     }
+}
+
+/// A producer that can encode and checksum its batches before the clock starts.
+///
+/// Prebuilt records have their place in their topic's sequence, so [`Producer::send`] may write to that topic again
+/// only after all of them have been sent. Those that are never sent are discarded.
+pub trait Prebuilder {
+    /// Adds a record to the prebuilt batches of `topic`. Returns true if it starts a new batch.
+    fn prebuild(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> bool;
+    /// Sends the oldest prebuilt batch of `topic`. Panics if none is left.
+    fn send_prebuilt(&mut self, topic: usize) -> Result<(), DriverError>;
 }
 
 fn needs_librdkafka(subject: &str) -> DriverError {

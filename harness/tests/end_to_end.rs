@@ -82,7 +82,7 @@ fn resuming_a_run_repeats_nothing() {
     assert!(harness(dir.path(), "writes-burst", &[]).status().unwrap().success());
     let summary = dir.path().join("results/one/summary.csv");
     let before = read(&summary);
-    assert!(harness(dir.path(), "writes-burst", &["--repeats", "2"]).status().unwrap().success());
+    assert!(harness(dir.path(), "writes-burst", &["--rounds", "2"]).status().unwrap().success());
     let after = read(&summary);
     assert!(after.starts_with(&before), "existing rows must be unchanged");
     assert_eq!(column(&after, "repeat"), ["1", "1", "1", "2", "2", "2"]);
@@ -201,8 +201,7 @@ fn a_slow_fsync_delays_every_poll_of_a_queue() {
         // The test framework captures `println!`, and CI has to see this line.
         return writeln!(std::io::stderr(), "SKIPPED: failed to delay fsyncs: {error}").unwrap();
     }
-    // Each of the four cases runs three times, and the broker is killed after the last run.
-    let summary = verified_rows("queue-slow-fsync", 12);
+    let summary = verified_rows("queue-slow-fsync", 4);
     assert!(flag_values(&summary, "fsync_delay_ms").iter().all(|ms| *ms >= 4.0), "{summary}");
     let single = column(&summary, "run_id").iter().position(|id| id.contains("w1-poll1.")).unwrap();
     assert!(column(&summary, "records_per_s")[single].parse::<f64>().unwrap() < 250.0, "{summary}");
@@ -278,6 +277,29 @@ fn a_baseline_runs_beside_this_build_and_one_pair_is_inconclusive() {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(text.contains("Walrus ÷ Baseline") && text.contains("(1 run)"), "{text}");
     assert_eq!(output.status.code(), Some(1));
+}
+
+#[test]
+fn a_system_is_compared_with_itself_in_verified_rounds_and_the_terminal_shows_no_flags() {
+    walrus();
+    let dir = scratch();
+    let profile = include_str!("../profiles/quick.toml").replace("1073741824", "33554432").replace("4294967296", "0");
+    std::fs::write(dir.path().join("small.toml"), profile).unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_harness"))
+        .args(["run", "--profile", "small.toml", "--control", "walrus-kafka", "--workload", "writes-burst"])
+        .args(["--rounds", "6", "--out", "one", "--bench-dir"])
+        .arg(dir.path())
+        .current_dir(dir.path())
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && text.contains("called better or worse"), "{text}");
+    assert!(text.contains("Burst writes, round 6 of 6") && !text.contains("killed"), "{text}");
+    let summary = read(&dir.path().join("one/summary.csv"));
+    assert_eq!(column(&summary, "verified"), ["true"; 12]);
+    assert_eq!(summary.matches("killed").count(), 2, "{summary}");
+    let firsts = column(&summary, "variant").into_iter().step_by(2);
+    assert_eq!(firsts.filter(|variant| *variant == "light-tuned-control").count(), 3, "{summary}");
 }
 
 #[test]

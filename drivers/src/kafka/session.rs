@@ -53,12 +53,14 @@ const COMPACTED_TOPIC: [(&str, &str); 2] = [("cleanup.policy", "compact"), ("fil
 /// retention, so the open segment is offloaded too.
 const TIERED_TOPIC: [(&str, &str); 2] = [("remote.storage.enable", "true"), ("local.retention.ms", "1000")];
 
-/// A member of a consumer group, likewise for every broker. Offsets are committed every 5 s, librdkafka's default.
-const GROUP_MEMBER: [(&str, &str); 4] = [
+/// A member of a consumer group, likewise for every broker.
+const GROUP_MEMBER: [(&str, &str); 5] = [
+    // With the default of 5 s, most rounds would contain no commit.
+    ("auto.commit.interval.ms", "1000"),
     ("auto.offset.reset", "earliest"),
     ("check.crcs", "true"),
     // A member learns of a rebalance from a heartbeat, and the run starts only when the group is stable.
-    ("heartbeat.interval.ms", "1000"),
+    ("heartbeat.interval.ms", "300"),
     // By default a consumer whose queue was full pauses for a second.
     ("fetch.queue.backoff.ms", "10"),
 ];

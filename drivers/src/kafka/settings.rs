@@ -121,7 +121,7 @@ impl Settings {
         // A mistyped topic name must fail instead of creating a topic.
         lines.insert("auto.create.topics.enable".into(), "false".into());
         // Deleted topics leave the disk before the next run, not a minute later.
-        lines.insert("log.segment.delete.delay.ms".into(), "1000".into());
+        lines.insert("log.segment.delete.delay.ms".into(), "250".into());
         // Otherwise nothing is deleted in the first 30 s, and the warm-up's topics are deleted in the middle of a run.
         lines.insert("log.initial.task.delay.ms".into(), "1000".into());
         // By default retention runs every five minutes, and a new consumer group waits 3 s for more members.

@@ -1,13 +1,11 @@
 //! Another build of the broker, usually an older one, to compare with.
 //!
-//! Both builds use the same client and settings, so any difference comes from the broker. With the variant word
-//! `light`, the baseline stands in for `walrus-kafka`; otherwise for `walrus`.
+//! Both builds use the same client and settings, so any difference comes from the broker.
 
 use std::process::Command;
 
 use super::Walrus;
-use crate::protocol::Protocol;
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
+use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools, registry};
 
 /// The baseline's system name.
 pub const BASELINE: &str = "walrus-baseline";
@@ -15,6 +13,19 @@ pub const BASELINE: &str = "walrus-baseline";
 /// The broker at [`Tools::baseline_bin`].
 #[derive(Debug, Default)]
 pub struct Baseline;
+
+impl Baseline {
+    /// Returns the name of the system that the baseline stands in for in a row with these variant words. Only rows of
+    /// the text protocol name a request.
+    pub fn counterpart(variant: &[String]) -> &'static str {
+        if variant.iter().any(|word| word == "put" || word == "append") { "walrus" } else { "walrus-kafka" }
+    }
+}
+
+fn driver(setup: &Setup) -> Box<dyn System> {
+    registry::find(&setup.tools, Baseline::counterpart(&setup.variant), Deployment::Networked)
+        .expect("both drivers of Walrus are always registered")
+}
 
 impl System for Baseline {
     fn name(&self) -> &'static str {
@@ -45,7 +56,7 @@ impl System for Baseline {
 
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         let setup = Setup { tools: with_baseline_binary(&setup.tools), ..setup.clone() };
-        Walrus.start(&setup).map_err(|error| match error {
+        driver(&setup).start(&setup).map_err(|error| match error {
             DriverError::Unavailable { cause, .. } => DriverError::Unavailable {
                 cause,
                 remedy: "if it does not know a flag, give both builds settings without it: take it out of `server` in \
@@ -57,12 +68,7 @@ impl System for Baseline {
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
-        if setup.variant.iter().any(|word| word == "light") {
-            let mut client = setup.clone();
-            client.settings.remove("server");
-            return Protocol::Kafka.open(&client);
-        }
-        Walrus.open(setup)
+        driver(setup).open(setup)
     }
 }
 

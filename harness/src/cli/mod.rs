@@ -32,7 +32,7 @@ use crate::run::{Env, estimate, preflight, progress, provenance, remote};
 
 const RUN_EXIT_CODES: &str = "Exit codes: 0 all rows were measured and verified, with no regression against the \
     baseline; 1 rows are missing, or the baseline comparison is inconclusive; 2 usage error; 3 a row is slower than \
-    the baseline (median ratio below 0.95); 130 interrupted.";
+    the baseline; 130 interrupted.";
 
 /// The command line was invalid.
 const EXIT_USAGE: i32 = 2;
@@ -94,21 +94,25 @@ struct Folders {
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// Profile that selects rows, durations and repeats: smoke, quick, reference (used for `results/reference`),
+    /// Profile that selects rows, durations and rounds: smoke, quick, reference (used for `results/reference`),
     /// baseline (the default with --baseline), or a TOML file like those in harness/profiles.
     #[arg(long, default_value = "quick", default_value_if("baseline", ArgPredicate::IsPresent, "baseline"))]
     profile: String,
     /// Run only these workloads (repeatable or comma-separated).
     #[arg(long, value_delimiter = ',')]
     workload: Vec<String>,
-    /// Path of another `walrus` binary to compare against. Each `walrus` row runs on both builds in nine pairs, and the
+    /// Path of another `walrus` binary to compare against. The two builds take turns in every row of the broker, and the
     /// summary says whether this build is slower. Only networked rows can be compared, because walrus-embedded is
     /// compiled into the harness. Without --systems, only `walrus` is run.
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
-    /// Number of repeats per row. Overrides the profile.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
-    repeats: Option<u32>,
+    /// Compare this system with itself, to see the error of the method on this machine. About one line in twenty
+    /// should be called better or worse.
+    #[arg(long, value_name = "SYSTEM", conflicts_with_all = ["systems", "baseline", "bootstrap"])]
+    control: Option<String>,
+    /// Number of rounds, in each of which every row runs once. A verdict needs six. Overrides the profile.
+    #[arg(long, alias = "repeats", value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: Option<u32>,
     /// Duration of each timed run in seconds. Overrides the profile.
     #[arg(long, value_parser = seconds)]
     seconds: Option<f64>,
@@ -133,6 +137,9 @@ struct RunArgs {
     /// Do not ask for confirmation before a long run.
     #[arg(long, short)]
     yes: bool,
+    /// Print every run with its flags. They are always in summary.csv.
+    #[arg(long, short)]
+    verbose: bool,
 }
 
 /// Parses a run duration in seconds.
@@ -210,7 +217,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
     announce(&plan, &clusters, &out);
     if before.rows > 0 {
-        println!("resuming with {} existing rows; incomplete repeats are run again", before.rows);
+        println!("resuming with {} existing rows; incomplete rounds are run again", before.rows);
     }
     if only_plan {
         // Ignore a broken pipe, as in `harness run --plan | head`.
@@ -238,7 +245,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         described["machine"]["freed_memory"] = serde_json::json!(freed_memory);
         host::quiesce()?;
         provenance::save(&out, &described).map_err(RunError::from)?;
-        Session::open(env, &plan, &out)?.run()
+        Session::open(env, &plan, &out)?.verbose(args.verbose).run()
     });
     drop(bench);
     for cluster @ RemoteCluster { name, prefix, .. } in &clusters {
@@ -265,14 +272,19 @@ impl RunArgs {
 
     fn options(&self) -> RunOptions {
         let has_baseline = self.baseline.is_some();
-        let only_ours = has_baseline && self.systems.is_empty();
+        let systems = match &self.control {
+            Some(system) => vec![system.clone()],
+            None if has_baseline && self.systems.is_empty() => vec!["walrus".to_owned()],
+            None => self.systems.clone(),
+        };
         RunOptions {
             profile: self.profile.clone(),
             workloads: self.workload.clone(),
-            systems: if only_ours { vec!["walrus".to_owned()] } else { self.systems.clone() },
-            repeats: self.repeats,
+            systems,
+            rounds: self.rounds,
             seconds: self.seconds,
             has_baseline,
+            has_control: self.control.is_some(),
             systems_dir: Some(self.folders.settings.clone()),
         }
     }

@@ -1,9 +1,10 @@
 //! Turns a profile and the command-line options into a plan: the list of blocks to run.
 //!
 //! A *case* is one combination of a workload's parameters. A *row* is a system in one variant. A *block* is a case with
-//! all the rows that are compared in it. The *ceilings* are pseudo-systems that bound the results: `raw` is the bare
-//! hardware and `null` is the load generator alone.
+//! all the rows that are compared in it. In each *round* of a block, every row runs once. The *ceilings* are
+//! pseudo-systems that bound the results: `raw` is the bare hardware and `null` is the load generator alone.
 
+pub mod order;
 pub mod profile;
 pub mod resume;
 pub mod settings;
@@ -18,6 +19,8 @@ use walrus_drivers::{Deployment, Durability, Usage};
 use self::profile::{BlockTable, Profile, RowName};
 use self::workload::{Case, Kind};
 use crate::host::Throttle;
+use crate::results::CONTROL;
+use crate::results::labels::is_system;
 use crate::results::survival::NAME as SURVIVAL;
 use walrus_worker::protocol::Load;
 
@@ -28,8 +31,8 @@ pub const KILL_AT_S: f64 = 10.0;
 
 /// Records per second on the quiet topic of a sustained run.
 const QUIET_PER_S: f64 = 100.0;
-/// Retention per partition of a keyed topic. It is small, because every run has to fill it first.
-const KEYED_RETENTION_BYTES: u64 = 64 << 20;
+/// Segment size of a keyed topic. It is small, because every round has to fill the retention first.
+const KEYED_SEGMENT_BYTES: u64 = 8 << 20;
 
 /// Maximum replication factor.
 const REPLICAS_MAX: u32 = 3;
@@ -50,12 +53,14 @@ pub struct RunOptions {
     pub workloads: Vec<String>,
     /// Systems to run in addition to the ceilings. Empty means all.
     pub systems: Vec<String>,
-    /// Overrides the profile's number of repeats.
-    pub repeats: Option<u32>,
+    /// Overrides the profile's number of rounds.
+    pub rounds: Option<u32>,
     /// Overrides the profile's durations.
     pub seconds: Option<f64>,
-    /// Whether each `walrus` row also runs on a baseline build.
+    /// Whether each row of the broker also runs on a baseline build.
     pub has_baseline: bool,
+    /// Whether each row also runs as its own control.
+    pub has_control: bool,
     /// Directory of the system folders.
     pub systems_dir: Option<PathBuf>,
 }
@@ -68,14 +73,14 @@ pub struct Block {
     pub case: Case,
     /// The rows to compare, excluding the embedded `raw`.
     pub rows: Vec<RowName>,
-    pub repeats: u32,
-    /// Whether the embedded `raw` runs before and after each repeat.
+    pub rounds: u32,
+    /// Whether the embedded `raw` runs before and after each round.
     pub has_ceilings: bool,
 }
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 7]) {
+    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 8]) {
         let case = &self.case;
         let system = row.system.trim_end_matches("-java");
         (
@@ -84,6 +89,7 @@ impl Block {
             case.nodes,
             [
                 row.variant.contains("vanilla"),
+                row.is_control(),
                 case.kind == Kind::Failover,
                 case.kind == Kind::Compaction,
                 case.kind == Kind::Queue,
@@ -111,8 +117,6 @@ pub struct Plan {
 
 /// Time limit in seconds for writing the records that a case reads or compacts.
 const FIXTURE_S_MAX: f64 = 120.0;
-/// The most batches that a read case writes, so that every system writes small ones within that time.
-const FIXTURE_BATCHES_MAX: u64 = 200_000;
 
 impl Plan {
     /// Selects the blocks and rows for the given options.
@@ -173,28 +177,25 @@ impl Plan {
         let (seconds, payload_bytes) = match case.kind {
             // A cluster on one machine writes every byte once per replica.
             Kind::Burst => (profile.closed_s_max, Some(self.burst_bytes / u64::from(case.nodes.min(REPLICAS_MAX)))),
-            // Every system must read the same volume, however long it takes to write. A cold read needs more than a
-            // burst to last a second, whereas a warm read makes several passes.
-            Kind::ReadCold => {
-                let bytes_max = case.batch_bytes.map_or(u64::MAX, |bytes| u64::from(bytes) * FIXTURE_BATCHES_MAX);
-                (FIXTURE_S_MAX, Some(bytes_max.min(2 * self.burst_bytes)))
-            }
-            Kind::ReadWarm => (FIXTURE_S_MAX, Some(self.burst_bytes)),
+            // Every system must read the same volume, however long it takes to write. Half a burst is enough for a warm
+            // read, which makes several passes, and for small batches, which are slower to read.
+            Kind::ReadCold if case.batch_bytes.is_none() => (FIXTURE_S_MAX, Some(self.burst_bytes)),
+            Kind::ReadCold | Kind::ReadWarm => (FIXTURE_S_MAX, Some(self.burst_bytes / 2)),
             Kind::Sustained if row.system != "raw" => (profile.sustained_s, None),
             Kind::Sustained | Kind::Saturation => (profile.sustained_s / 3.0, None),
             Kind::Timed => (profile.timed_s, payload_budget_bytes(profile.timed_s, row)),
-            Kind::Tail | Kind::Backlog => (profile.open_warmup_s + profile.open_s, None),
+            Kind::Tail => (profile.open_warmup_s + profile.open_s, None),
+            Kind::Backlog => (profile.open_warmup_s + profile.sustained_s, None),
             Kind::Failover => (FAILOVER_S, None),
-            Kind::Transactions => (profile.open_s / 4.0, None),
+            Kind::Transactions => (profile.timed_s, None),
             Kind::Compaction => (FIXTURE_S_MAX, case.compaction_payload_bytes()),
-            Kind::Queue => {
-                (profile.open_s / 6.0, case.queue().map(|queue| queue.records * case.record_bytes.max as u64))
-            }
+            Kind::Queue => (profile.timed_s, case.queue().map(|queue| queue.records * case.record_bytes.max as u64)),
         };
         Load {
             record_bytes: case.record_bytes,
             seconds: Some(seconds),
             payload_bytes,
+            is_burst: case.kind == Kind::Burst,
             rate_per_s: case.rate_per_s,
             warmup_s: if case.rate_per_s.is_some() { profile.open_warmup_s } else { 0.0 },
             tail: matches!(case.kind, Kind::Tail | Kind::Backlog),
@@ -215,7 +216,7 @@ fn retention_bytes(case: &Case, profile: &Profile, throttle: Throttle) -> Option
         let bytes = (throttle.dirty_bytes / case.replicas()).next_multiple_of(128 << 20);
         return Some(bytes.min(bytes_max).max(64 << 20));
     }
-    case.is_typical().then(|| bytes_max.clamp(8 << 20, KEYED_RETENTION_BYTES))
+    case.is_typical().then(|| bytes_max.clamp(8 << 20, KEYED_SEGMENT_BYTES * case.retained_segments()))
 }
 
 /// Returns the payload limit that keeps a run of `seconds` within its disk budget.
@@ -271,7 +272,7 @@ fn tables(profile: &Profile, workloads: &[String]) -> Result<Vec<BlockTable>, St
 /// Returns the crash tests that the profile or the command line asks for.
 fn survival_subjects(profile: &Profile, options: &RunOptions) -> Result<Vec<survival::Round>, String> {
     let is_asked = options.workloads.iter().any(|name| name == SURVIVAL);
-    if options.has_baseline || !(is_asked || options.workloads.is_empty()) {
+    if options.has_baseline || options.has_control || !(is_asked || options.workloads.is_empty()) {
         return Ok(Vec::new());
     }
     let table = match &profile.survival {
@@ -293,7 +294,7 @@ fn add_blocks(
         let mut chosen: Vec<RowName> = rows.clone();
         add_custom_systems(&mut chosen, &case, profile, options);
         chosen.retain(|row| is_wanted(row, &case, options));
-        let repeats = options.repeats.or(table.repeats).unwrap_or(profile.repeats);
+        let rounds = options.rounds.or(table.rounds).unwrap_or(profile.rounds);
         let has_ceilings = profile.ceilings && has_ceilings(&case);
         let has_subject =
             chosen.iter().any(|row| row.system != "raw") || options.systems.iter().any(|name| name == "raw");
@@ -306,12 +307,15 @@ fn add_blocks(
         if options.has_baseline {
             add_baseline(&mut chosen);
         }
+        if options.has_control {
+            add_controls(&mut chosen);
+        }
         let only_raw = options.systems.iter().any(|name| name == "raw") && has_ceilings;
         if !chosen.is_empty() || only_raw {
             if blocks.iter().any(|block| block.workload == workload.name && block.case.key() == case.key()) {
                 return Err(format!("workload {} is listed twice; put its rows into one block", workload.name));
             }
-            blocks.push(Block { workload: workload.name.clone(), case, rows: chosen, repeats, has_ceilings });
+            blocks.push(Block { workload: workload.name.clone(), case, rows: chosen, rounds, has_ceilings });
         }
     }
     Ok(())
@@ -352,13 +356,19 @@ fn keep_needed_ceilings(rows: &mut Vec<RowName>) {
     rows.retain(|row| !is_raw(row) || (networked(row) && has_networked));
 }
 
-/// Returns true if the baseline build can run this row: with the text protocol, or with the light client.
+/// Returns true if the row uses the broker's binary.
 fn has_baseline_row(row: &RowName) -> bool {
-    row.system == "walrus" || row.system == "walrus-kafka" && row.variant.contains("light")
+    matches!(row.system.as_str(), "walrus" | "walrus-kafka")
 }
 
-/// Appends a baseline row for each Walrus row. Because the order rotates between repeats, each row then runs before
-/// its baseline in half of the repeats, and both follow the same row (if no other system runs).
+/// Appends an identical twin for each row of a system. Any difference between the two is the error of the method.
+fn add_controls(rows: &mut Vec<RowName>) {
+    let twin = |row: &RowName| RowName { variant: format!("{}-{CONTROL}", row.variant), ..row.clone() };
+    let controls: Vec<RowName> = rows.iter().filter(|row| is_system(&row.system)).map(twin).collect();
+    rows.extend(controls);
+}
+
+/// Appends a baseline row for each row of the broker.
 fn add_baseline(rows: &mut Vec<RowName>) {
     let of_broker = rows.iter().filter(|row| has_baseline_row(row));
     let baseline_rows: Vec<RowName> = of_broker.map(|row| RowName { system: BASELINE.into(), ..row.clone() }).collect();

@@ -6,7 +6,8 @@ use std::path::Path;
 use serde::Deserialize;
 use walrus_drivers::Deployment;
 
-use crate::plan::workload::Case;
+use crate::plan::workload::{Case, Kind};
+use crate::results::CONTROL;
 
 const TEXTS: [(&str, &str); 4] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
@@ -21,19 +22,21 @@ const TEXTS: [(&str, &str); 4] = [
 pub struct Profile {
     /// A one-line description.
     pub about: String,
-    /// Repeats of every row.
-    pub repeats: u32,
+    /// Rounds of every block. A verdict needs six, and an even number balances the order of two rows.
+    #[serde(alias = "repeats")]
+    pub rounds: u32,
     /// Maximum volume of a burst in bytes. Reduced if it would reach the kernel's throttling point.
     pub burst_bytes_max: u64,
-    /// Time limit in seconds for fixed-volume runs, since some systems need minutes for a burst.
+    /// Time limit of a burst in seconds. A fast system ends earlier, when it has written the volume.
     pub closed_s_max: f64,
     /// Maximum bytes that retention keeps over all partitions and replicas.
     pub retention_bytes_max: u64,
-    /// Seconds that a `sustained` case is measured after its ramp. Its `raw` row and a `saturation` case get a third.
+    /// Seconds that a `sustained` case is measured after its ramp, and a `backlog` case after its warm-up. The `raw`
+    /// row and a `saturation` case get a third.
     pub sustained_s: f64,
-    /// Duration of a `timed` case in seconds.
+    /// Duration of a `timed`, `transactions` or `queue` case in seconds.
     pub timed_s: f64,
-    /// Duration of an open loop in seconds, after its warm-up.
+    /// Duration of a `tail` case in seconds, after its warm-up.
     pub open_s: f64,
     /// Initial seconds of an open loop whose latencies are discarded.
     pub open_warmup_s: f64,
@@ -43,7 +46,7 @@ pub struct Profile {
     pub warmup_s_max: f64,
     /// Bytes of memory to pre-fault before the first run, if that much is free.
     pub warm_memory_bytes: u64,
-    /// Whether to measure the bare hardware before and after each repeat.
+    /// Whether to measure the bare hardware before and after each round.
     pub ceilings: bool,
     /// Duration in seconds of each trial in the search for the best `raw` settings. With 0, the first settings are
     /// used.
@@ -65,6 +68,9 @@ pub struct BlockTable {
     /// Overrides the workload's rates.
     #[serde(default)]
     pub rates_per_s: Vec<f64>,
+    /// Selects the cases of these kinds. Empty means all.
+    #[serde(default)]
+    pub kinds: Vec<Kind>,
     /// Selects the cases with these producer counts. Empty means all.
     #[serde(default)]
     pub producers: Vec<u32>,
@@ -74,8 +80,9 @@ pub struct BlockTable {
     /// Selects the cases with these node counts. Empty means all.
     #[serde(default)]
     pub nodes: Vec<u32>,
-    /// Overrides the profile's number of repeats.
-    pub repeats: Option<u32>,
+    /// Overrides the profile's number of rounds.
+    #[serde(alias = "repeats")]
+    pub rounds: Option<u32>,
     /// `system/variant` or `system@deployment/variant`.
     pub rows: Vec<String>,
 }
@@ -83,7 +90,10 @@ pub struct BlockTable {
 impl BlockTable {
     /// Returns true if the table's filters select `case`.
     pub fn wants(&self, case: &Case) -> bool {
-        among(&self.producers, &case.producers) && among(&self.topics, &case.topics) && among(&self.nodes, &case.nodes)
+        among(&self.kinds, &case.kind)
+            && among(&self.producers, &case.producers)
+            && among(&self.topics, &case.topics)
+            && among(&self.nodes, &case.nodes)
     }
 }
 
@@ -109,6 +119,16 @@ pub struct RowName {
 }
 
 impl RowName {
+    /// Returns the embedded ceiling.
+    pub fn raw() -> RowName {
+        RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() }
+    }
+
+    /// Returns true for the twin of a row in a comparison of a system with itself.
+    pub fn is_control(&self) -> bool {
+        self.variant.split('-').any(|word| word == CONTROL)
+    }
+
     /// Parses `system/variant` or `system@networked/variant`.
     pub fn parse(text: &str) -> Result<RowName, String> {
         let (place, variant) = text.split_once('/').unwrap_or((text, ""));
@@ -163,7 +183,7 @@ mod tests {
     fn all_profiles_parse_and_name_known_workloads_and_rows() {
         for (name, _) in TEXTS {
             let profile = find(name).unwrap();
-            assert!(profile.repeats >= 1);
+            assert!(profile.rounds >= 1);
             for block in &profile.block {
                 workload::find(&block.workload, &block.rates_per_s).unwrap();
                 assert!(block.rows.iter().all(|row| RowName::parse(row).is_ok()), "{name}");

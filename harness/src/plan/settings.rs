@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use walrus_drivers::walrus::BASELINE;
+use walrus_drivers::walrus::{BASELINE, Baseline};
 use walrus_drivers::{DriverError, Durability, folder};
 
 /// Names of the tables that hold settings.
@@ -22,8 +22,7 @@ pub fn for_row(
     durability: Durability,
     is_latency: bool,
 ) -> Result<toml::Table, DriverError> {
-    let is_light_baseline = system == BASELINE && variant.iter().any(|word| word == "light");
-    let file = read(dir, if is_light_baseline { "walrus-kafka" } else { system })?;
+    let file = read(dir, if system == BASELINE { Baseline::counterpart(variant) } else { system })?;
     let name = table_name(&file, variant, durability, is_latency);
     let Some(toml::Value::Table(table)) = file.get(name) else { return Ok(toml::Table::new()) };
     Ok(apply_overrides(table.clone(), variant))

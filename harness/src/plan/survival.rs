@@ -33,7 +33,8 @@ struct CrashTable {
     /// Whether only one node of a cluster crashes.
     #[serde(default)]
     one_node: bool,
-    repeats: Option<u32>,
+    #[serde(alias = "repeats")]
+    rounds: Option<u32>,
 }
 
 /// Systems that go through the same crash. They write at the same time, and restart one after the other.
@@ -56,7 +57,7 @@ pub fn rounds(table: &Table, wanted: &[String]) -> Vec<Round> {
         }
         systems.retain(|system| (wanted.is_empty() || wanted.contains(system)) && !LEFT_OUT.contains(&system.as_str()));
         let together = (NODES_MAX / nodes.max(1)).max(1) as usize;
-        for repeat in 1..=crash.repeats.unwrap_or(1) {
+        for repeat in 1..=crash.rounds.unwrap_or(1) {
             // A fixed time would always hit the same phase of a system's fsync interval.
             let fraction = RandomState::new().hash_one(repeat) as f64 / u64::MAX as f64;
             let trial = Trial {

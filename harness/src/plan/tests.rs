@@ -39,7 +39,7 @@ fn the_page_cache_is_warmed_for_all_replicas() {
 
 #[test]
 fn sustained_writes_retain_more_than_can_be_dirty_and_last_long_enough() {
-    for (profile, seconds) in [("quick", 30.0), ("baseline", 30.0), ("reference", 120.0)] {
+    for (profile, seconds) in [("quick", 30.0), ("baseline", 30.0), ("reference", 30.0)] {
         let plan = plan(profile, &["sustained"], &["walrus-kafka"]);
         for Block { case, rows, .. } in &plan.blocks {
             assert_eq!(plan.load(case, rows.last().unwrap()).seconds, Some(seconds), "{profile}");
@@ -73,7 +73,7 @@ fn a_custom_system_runs_where_kafka_does() {
         let blocks = plan("quick", &[], &[system]).blocks.into_iter();
         blocks.filter(|block| block.rows.iter().any(|row| row.system == system)).map(|block| block.workload).collect()
     };
-    assert_eq!(workloads("nisshi"), ["writes-burst", "sustained", "read", "read", "typical", "typical"]);
+    assert_eq!(workloads("nisshi"), ["writes-burst", "read", "read", "typical"]);
     assert_eq!(workloads("redis"), ["writes-burst", "read", "read"]);
 }
 
@@ -115,17 +115,37 @@ fn with_baseline(profile: &str, systems: &[&str]) -> Result<Plan, String> {
 }
 
 #[test]
-fn each_broker_row_runs_before_its_baseline_in_half_of_the_repeats() {
-    for block in with_baseline("baseline", &["walrus"]).unwrap().blocks {
-        let count = block.rows.len();
-        for (new, row) in block.rows.iter().enumerate().filter(|(_, row)| has_baseline_row(row)) {
-            let baseline_row = RowName { system: BASELINE.into(), ..row.clone() };
-            let old = block.rows.iter().position(|row| *row == baseline_row).unwrap();
-            // `Session` begins each repeat with the next row.
-            let turn = |place: usize, first: usize| (place + count - first) % count;
-            let ahead = (0..count).filter(|&first| turn(new, first) < turn(old, first)).count();
-            assert_eq!(ahead * 2, count, "{row:?}");
+fn every_row_of_the_broker_gets_a_baseline_with_the_same_client() {
+    for block in with_baseline("reference", &["walrus"]).unwrap().blocks {
+        for row in block.rows.iter().filter(|row| matches!(row.system.as_str(), "walrus" | "walrus-kafka")) {
+            assert!(block.rows.contains(&RowName { system: BASELINE.into(), ..row.clone() }), "{row:?}");
+            let words: Vec<String> = row.variant.split('-').map(str::to_owned).collect();
+            assert_eq!(walrus_drivers::walrus::Baseline::counterpart(&words), row.system);
         }
+    }
+}
+
+#[test]
+fn a_control_has_the_same_load_and_a_broker_of_its_own() {
+    let options = RunOptions {
+        profile: "quick".into(),
+        systems: vec!["kafka".into()],
+        has_control: true,
+        ..RunOptions::default()
+    };
+    let plan = Plan::make(&options, THROTTLE).unwrap();
+    assert!(plan.survival.is_empty());
+    for block in &plan.blocks {
+        let [row, control] = &block.rows[..] else { panic!("{:?}", block.rows) };
+        assert_eq!(*control, RowName { variant: format!("{}-control", row.variant), ..row.clone() });
+        assert_ne!(block.broker(row), block.broker(control));
+    }
+}
+
+#[test]
+fn every_block_of_the_default_run_has_enough_rounds_for_a_verdict_and_a_balanced_order() {
+    for Block { workload, rounds, rows, .. } in plan("quick", &[], &[]).blocks {
+        assert!(rounds >= 6 && rounds % 2 == 0 && (rounds as usize).is_multiple_of(rows.len()), "{workload}");
     }
 }
 
@@ -159,7 +179,8 @@ fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() 
         ("codecs", 4),
         ("typical-tiered", 1),
         ("queue", 4),
-        ("read-backlog", 2),
+        ("sustained", 2),
+        ("failover", 1),
         ("transactions-slow-fsync", 2),
         ("queue-slow-fsync", 4),
     ];

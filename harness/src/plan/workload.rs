@@ -81,17 +81,17 @@ pub enum Kind {
     Failover,
     /// Open loop over the profile's `open_s`, with latency measured at consumers that follow the end of the log.
     Tail,
-    /// Like `Tail`, while another topic is read from its start and from the device.
+    /// Like `Tail` over `sustained_s`, while another topic is read from its start and from the device.
     Backlog,
     /// Reads the records back after evicting their files from the page cache.
     ReadCold,
     /// Reads the records back from the page cache.
     ReadWarm,
-    /// Closed loop of transactions, over a quarter of the profile's `open_s`.
+    /// Closed loop of transactions, over the profile's `timed_s`.
     Transactions,
     /// Compacts the records after they have been written.
     Compaction,
-    /// Drains a backlog through a share group, for at most a sixth of the profile's `open_s`.
+    /// Drains a backlog through a share group, for at most the profile's `timed_s`.
     Queue,
 }
 
@@ -166,11 +166,16 @@ impl Case {
         self.partitions > 1 && self.usage == Usage::Plain
     }
 
-    /// Returns an eighth of the retention, which is Walrus's default, or a part of the volume that is compacted. All
-    /// brokers must roll over alike.
+    /// Returns the number of segments that retention keeps: eight, which is Walrus's default. A short round at a fixed
+    /// rate keeps two, because filling eight would take longer than the round.
+    pub fn retained_segments(&self) -> u64 {
+        if self.kind == Kind::Tail { 2 } else { 8 }
+    }
+
+    /// Returns a part of the retention, or of the volume that is compacted. All brokers must roll over alike.
     pub fn segment_bytes(&self) -> Option<u64> {
         let compacted = self.compacted_stored_bytes().map(|bytes| bytes / COMPACTED_SEGMENTS);
-        self.retention_bytes.map(|bytes| bytes / 8).or(compacted)
+        self.retention_bytes.map(|bytes| bytes / self.retained_segments()).or(compacted)
     }
 
     /// Makes a compaction case compact at most `bytes_max`. Other cases do not change.

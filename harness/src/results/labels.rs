@@ -49,7 +49,7 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
         "writes-burst" => ("Burst writes", "A fixed volume that fits in the page cache, so the disk is not the limit."),
         "sustained" => ("Sustained writes", "Full speed with retention, measured after the page cache has filled."),
         "writes-synced" => ("Writes with fsync", "Every acknowledgement waits for an fsync."),
-        "typical" => ("Typical workload", "16 partitions, keys, lz4, idempotence, retention and a consumer group."),
+        "typical" => ("Typical workload", "Keys, lz4, idempotence, retention and a consumer group."),
         "typical-fanout" => ("Typical with fan-out", "Ten consumer groups read every record."),
         "typical-backlog" => ("Typical with a backlog", "A consumer group drains a backlog beside the writes."),
         "typical-tiered" => ("Typical with a bucket", "Consumers catch up from tiered storage beside the writes."),

@@ -4,7 +4,7 @@
 //! warm-ups stop when they reach it.
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Deployment, Durability, Usage};
+use walrus_drivers::{Durability, Usage};
 
 use crate::plan::profile::{Profile, RowName};
 use crate::plan::workload::Kind;
@@ -82,16 +82,16 @@ pub fn of_plan(plan: &Plan) -> Estimate {
     sum
 }
 
-/// Estimates the cost of all repeats of a block.
+/// Estimates the cost of all rounds of a block.
 pub fn of_block(plan: &Plan, block: &Block) -> Estimate {
-    let raw = RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() };
-    let repeats = f64::from(block.repeats);
+    let raw = RowName::raw();
+    let rounds = f64::from(block.rounds);
     let mut sum = Estimate::default();
     for row in &block.rows {
-        sum.add(of_row(plan, block, row), repeats);
+        sum.add(of_row(plan, block, row), rounds);
     }
     if block.has_ceilings {
-        sum.add(of_row(plan, block, &raw), 2.0 * repeats);
+        sum.add(of_row(plan, block, &raw), 2.0 * rounds);
     }
     sum
 }
@@ -136,7 +136,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let offloaded = if case.has_bucket { backlog } else { 0.0 };
     let written_bytes = (bytes + backlog + offloaded) * compressed * model.amplification;
     let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
-    let load_warm_up_s = if is_jvm(row) { warm_up.likely_s() / f64::from(block.repeats) } else { 0.0 };
+    let load_warm_up_s = if is_jvm(row) { warm_up.likely_s() / f64::from(block.rounds) } else { 0.0 };
     let read_into_cache = if case.kind == Kind::ReadCold { bytes } else { 0.0 };
     let warming_s = (page_cache_bytes(case, &load) as f64 + read_into_cache) / WARMED_BYTES_PER_S + load_warm_up_s;
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
@@ -159,14 +159,14 @@ fn payload_max(load: &Load) -> f64 {
 }
 
 /// Returns the JVM start-up time per run. The first row that uses a broker pays for its start and warm-up, once for all
-/// repeats, except in a failover.
+/// rounds, except in a failover.
 fn jvm_start_s(plan: &Plan, block: &Block, row: &RowName) -> f64 {
     let mut uses = plan.blocks.iter().flat_map(|block| block.rows.iter().map(move |row| (block, row)));
     let first = uses.find(|(other, other_row)| other.broker(other_row) == block.broker(row));
     if !first.is_some_and(|(first, first_row)| std::ptr::eq(first, block) && first_row == row) {
         return 2.0;
     }
-    let starts = if block.case.kind == Kind::Failover { 1.0 } else { 1.0 / f64::from(block.repeats) };
+    let starts = if block.case.kind == Kind::Failover { 1.0 } else { 1.0 / f64::from(block.rounds) };
     2.0 + (JVM_START_S + plan.profile.warmup_s_max) * starts
 }
 

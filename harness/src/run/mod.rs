@@ -8,10 +8,10 @@
 //! ```
 
 mod backlog;
+mod ceilings;
 mod compaction;
 pub mod crash_trial;
 pub mod estimate;
-pub mod noise;
 pub mod preflight;
 pub mod progress;
 pub mod provenance;
@@ -30,7 +30,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use walrus_drivers::{Durability, Server, Setup, System, Tools, Usage, registry, slow_fsync};
+use walrus_drivers::{Deployment, Durability, Server, Setup, System, Tools, Usage, registry, slow_fsync};
 
 use self::backlog::Backlog;
 use self::warm_servers::WarmServers;
@@ -38,6 +38,7 @@ use self::watch::{WORKER_TIMEOUT, wait_ready};
 use crate::error::{RunError, check_stop};
 use crate::host::meter::Meter;
 use crate::host::proc::Device;
+use crate::plan::Block;
 use crate::plan::profile::RowName;
 use crate::plan::workload::{Case, Kind};
 use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
@@ -77,14 +78,43 @@ pub struct Task {
     pub workload: String,
     pub case: Case,
     pub row: RowName,
-    /// Number of the repeat, from 1.
-    pub repeat: u32,
+    /// Number of the round, from 1.
+    pub round: u32,
     /// Whether to SIGKILL the system after the last acknowledgement.
     pub kill: bool,
     /// The load to apply. In a read case, this writes the records that are read.
     pub load: Load,
     /// The initial flags of the summary row.
     pub flags: Vec<String>,
+}
+
+impl Task {
+    /// Identifies a run, but has no load yet. `place` tells apart the runs of a row that has several in a round.
+    fn new(block: &Block, row: &RowName, round: u32, place: &str) -> Task {
+        let deployment = match row.deployment {
+            Deployment::Embedded => "e",
+            Deployment::Networked => "n",
+        };
+        let mut parts = vec![
+            block.workload.clone(),
+            block.case.key(),
+            format!("{}-{deployment}", row.system),
+            row.variant.clone(),
+            place.to_owned(),
+            format!("r{round}"),
+        ];
+        parts.retain(|part| !part.is_empty());
+        Task {
+            run_id: parts.join("."),
+            workload: block.workload.clone(),
+            case: block.case.clone(),
+            row: row.clone(),
+            round,
+            kill: false,
+            load: Load::default(),
+            flags: Vec::new(),
+        }
+    }
 }
 
 /// The CSV rows produced by a run.
@@ -150,7 +180,8 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
         let mut server = system.start(&run.setup)?;
         run.setup.endpoint = server.as_ref().map(|server| server.endpoint().to_owned());
         run.measure(&mut server, outcome)?;
-        return server.map_or(Ok(()), |mut server| Ok(server.stop()?));
+        // A clean stop would fsync records that are about to be deleted, which takes longer than the round itself.
+        return server.map_or(Ok(()), |mut server| Ok(server.kill()?));
     }
     run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
     let mut running = servers.take(run.system, &mut run.setup, task)?;
@@ -317,6 +348,9 @@ impl Run<'_> {
             // Eviction frees only what a system had kept in the cache. One that kept less would otherwise read into
             // memory that has been free for longer, which a hypervisor makes slower.
             host::memory::warm_page_cache(&self.env.bench_dir, self.task.load.payload_bytes.unwrap_or(0))?;
+        } else {
+            // A broker that is still writing the records back would share its CPU time between that and the reads.
+            host::quiesce()?;
         }
         let mut meter = self.go(&mut worker, server.as_deref())?;
         let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, &mut |_| Ok(()))?;

@@ -73,7 +73,8 @@ fn memory(plan: &Plan) -> Option<Finding> {
     let available = meminfo::bytes("MemAvailable");
     let brokers = plan.blocks.iter().filter(|block| block.rows.iter().any(|row| row.system.starts_with("kafka")));
     let more_brokers = brokers.map(|block| u64::from(block.case.nodes - 1)).max().unwrap_or(0);
-    let needed = MEMORY_BYTES_MIN + plan.burst_bytes + more_brokers * BROKER_BYTES;
+    // A burst is in the client's prebuilt batches and in the page cache.
+    let needed = MEMORY_BYTES_MIN + 2 * plan.burst_bytes + more_brokers * BROKER_BYTES;
     (available < needed).then(|| {
         warning(format!(
             "{:.1} GB of memory are available but {:.1} GB are recommended; close other programs",

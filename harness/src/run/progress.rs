@@ -1,46 +1,49 @@
-//! Reports progress during a run: updates the page after each block and prints what runs next.
+//! Reports progress during a run: updates the page after each block, and prints its answers.
 
 use std::path::Path;
 
+use crate::plan::profile::RowName;
 use crate::plan::{Block, Plan};
-use crate::results::{ReportError, survival};
-use crate::run::estimate;
+use crate::results::csv::SummaryRow;
+use crate::results::{ReportError, RowKey, labels, survival};
 use crate::run::estimate::Pace;
+use crate::run::{Task, estimate, row};
 use crate::{report, results};
 
-/// Writes the page after the first repeat of the first block, and returns its chart.
+/// Writes the page after the first round of the first block, and returns its chart.
 pub(crate) fn first_chart(out: &Path) -> Result<String, ReportError> {
     report::write(out)?;
     results::point_latest_at(out);
-    Ok(format!("\n{}\nafter one repeat: {}\n", report::first_chart(out)?, out.join(report::PAGE_FILE).display()))
+    Ok(format!("\n{}\nafter one round: {}\n", report::first_chart(out)?, out.join(report::PAGE_FILE).display()))
 }
 
-/// Updates the page after the block at `index`, and returns the progress message.
-pub(crate) fn after_block(plan: &Plan, index: usize, out: &Path, pace: Pace) -> Result<String, ReportError> {
+/// Updates the page after the block at `index`, which has produced `row`. Returns its answers and the time that is left.
+pub(crate) fn after_block(
+    plan: &Plan,
+    index: usize,
+    out: &Path,
+    row: &SummaryRow,
+    pace: Pace,
+) -> Result<String, ReportError> {
     report::write(out)?;
     results::point_latest_at(out);
     let (done, rest) = plan.blocks.split_at(index + 1);
-    let mut text = String::new();
-    if index == 0 {
-        text = format!("\n{}\n", report::first_chart(out)?);
+    let mut text = if index == 0 { format!("\n{}\n", report::first_chart(out)?) } else { String::new() };
+    text.push_str(&report::answers(out, &RowKey::of(row).case())?);
+    let blocks_s = pace.likely_s(rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum());
+    let minutes = ((blocks_s + crate::plan::survival::seconds(&plan.survival)) / 60.0).ceil();
+    if minutes > 0.0 {
+        text.push_str(&format!("{} of {} blocks done, about {minutes:.0} min left\n", done.len(), plan.blocks.len()));
     }
-    let page = out.join(report::PAGE_FILE);
-    text.push_str(&format!("{} of {} blocks: {}", done.len(), plan.blocks.len(), page.display()));
-    let crashes = (!plan.survival.is_empty()).then(|| survival::NAME.to_owned());
-    if let Some(next) = rest.first().map(title).or(crashes) {
-        let blocks_s = pace.likely_s(rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum());
-        let seconds = blocks_s + crate::plan::survival::seconds(&plan.survival);
-        text.push_str(&format!("; next: {next}; about {:.0} min left", (seconds / 60.0).ceil()));
-    }
-    Ok(text + "\n")
+    Ok(text)
 }
 
 /// Lists the blocks in execution order with their estimated minutes, one per line.
 pub(crate) fn outline(plan: &Plan) -> String {
-    let line = |seconds: f64, name: &str, rows: &str| format!("{:>6.1} min  {name:<28} {rows}\n", seconds / 60.0);
+    let line = |seconds: f64, name: &str, rows: &str| format!("{:>6.1} min  {name:<56} {rows}\n", seconds / 60.0);
     let mut lines: Vec<String> = Vec::new();
     for block in &plan.blocks {
-        let rows = format!("{} rows × {}", block.rows.len(), block.repeats);
+        let rows = format!("{} rows × {} rounds", block.rows.len(), block.rounds);
         lines.push(line(estimate::of_block(plan, block).seconds, &title(block), &rows));
     }
     if !plan.survival.is_empty() {
@@ -50,10 +53,13 @@ pub(crate) fn outline(plan: &Plan) -> String {
     lines.concat()
 }
 
-/// Returns a block's label.
-pub(crate) fn title(block: &Block) -> String {
-    let rate = block.case.rate_per_s.map_or(String::new(), |rate| format!(" at {rate:.0}/s"));
-    format!("{}{rate}", block.workload)
+/// Returns the name that the report gives a block's case.
+fn title(block: &Block) -> String {
+    labels::case_name(&RowKey::of(&row::blank_row(&Task::new(block, &RowName::raw(), 1, ""))))
+}
+
+pub(crate) fn round_title(block: &Block, round: u32) -> String {
+    format!("{}, round {round} of {}", title(block), block.rounds)
 }
 
 #[cfg(test)]

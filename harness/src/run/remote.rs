@@ -10,7 +10,7 @@ use crate::error::RunError;
 use crate::run::worker::Worker;
 use walrus_worker::protocol::{Event, Job, Load};
 
-/// Limits of the load that precedes a row's first repeat. A remote JIT compiler cannot be observed, so the time is
+/// Limits of the load that precedes a row's first round. A remote JIT compiler cannot be observed, so the time is
 /// fixed, unless the profile allows less.
 pub const WARM_UP_S: f64 = 15.0;
 pub const WARM_UP_BYTES: u64 = 4_000_000_000;
@@ -31,7 +31,7 @@ impl Run<'_> {
         (row.nodes, row.replicas) = (cluster.brokers, cluster.replicas);
         let topics = self.setup.topics.clone();
         let named = |phase: &str| topics.iter().map(|topic| format!("{}{phase}{topic}", cluster.prefix)).collect();
-        if self.task.repeat == 1 && warm_up_s_max > 0.0 {
+        if self.task.round == 1 && warm_up_s_max > 0.0 {
             self.setup.topics = named("warm-");
             let warmed = self.warm_remote(WARM_UP_S.min(warm_up_s_max));
             warm_up::remove_topics(self.system, &self.setup)?;

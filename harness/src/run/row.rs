@@ -229,7 +229,7 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
         topics: case.topics,
         record_bytes_mean: case.record_bytes.mean(),
         in_flight: case.in_flight(),
-        repeat: task.repeat,
+        repeat: task.round,
         duration_s: 0.0,
         records_acked: 0,
         records_per_s: 0.0,

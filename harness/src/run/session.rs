@@ -1,9 +1,9 @@
-//! Executes a whole `harness run`: iterates over blocks and repeats, and writes the CSV files.
+//! Executes a whole `harness run`: iterates over blocks and rounds, and writes the CSV files.
 //!
 //! ```text
-//!  for each block, for each repeat:
-//!      raw │ rows in rotated order (ABC, BCA, CAB) │ raw      each row is saved as soon as it finishes
-//!      then fill in each row's percentage of the ceiling, and flag the rows if the machine was noisy
+//!  for each block, for each round:
+//!      raw │ rows in a balanced random order │ raw      each row is saved as soon as it finishes
+//!      then fill in each row's percentage of the ceiling
 //!  then the crash tests
 //! ```
 
@@ -12,16 +12,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use walrus_drivers::{Deployment, registry};
+use walrus_drivers::registry;
 
 use crate::error::{RunError, check_stop};
+use crate::plan::order::Order;
 use crate::plan::profile::RowName;
 use crate::plan::{Block, Plan};
 use crate::results::csv::{CsvError, LatencyRow, LoadMode, SummaryRow, ThroughputRow};
-use crate::results::{csv, survival};
+use crate::results::{csv, labels};
 use crate::run;
+use crate::run::ceilings::fill_ceilings;
 use crate::run::estimate::Pace;
-use crate::run::noise::{fill_ceilings, flag_rows, noise};
 use crate::run::warm_servers::WarmServers;
 use crate::run::warm_up::WarmUp;
 use crate::run::{Env, Outcome, Task, estimate, progress, provenance, tune};
@@ -51,6 +52,9 @@ pub struct Session<'a> {
     /// Number of rows measured by this invocation.
     ran: usize,
     servers: WarmServers,
+    order: Order,
+    /// Whether to print every run with its flags.
+    is_verbose: bool,
 }
 
 impl<'a> Session<'a> {
@@ -61,7 +65,7 @@ impl<'a> Session<'a> {
         let sampled = samples.into_iter().map(|sample| sample.run_id).collect();
         let progress = ProgressBar::new(ticks(estimate::of_plan(plan).seconds));
         // Cannot fail: the template is a constant.
-        let style = ProgressStyle::with_template("{elapsed_precise} {wide_bar} {eta} left  {msg}")
+        let style = ProgressStyle::with_template("{elapsed_precise} {bar:16} {wide_msg}")
             .unwrap_or_else(|_| ProgressStyle::default_bar());
         progress.set_style(style);
         let profile = &plan.profile;
@@ -78,11 +82,20 @@ impl<'a> Session<'a> {
             pace: Pace::default(),
             ran: 0,
             servers,
+            order: Order::default(),
+            is_verbose: false,
         })
     }
 
-    /// Runs every block, skipping completed repeats, and returns all rows.
+    /// Prints a line for every run, and not only for those that fail.
+    #[must_use]
+    pub fn verbose(self, is_verbose: bool) -> Self {
+        Session { is_verbose, ..self }
+    }
+
+    /// Runs every block, skipping completed rounds, and returns all rows.
     pub fn run(mut self) -> Result<Vec<SummaryRow>, SessionError> {
+        self.progress.enable_steady_tick(Duration::from_secs(1));
         if !self.rows.is_empty() {
             let left_s = self.left_s();
             self.progress.set_length(ticks(left_s));
@@ -95,14 +108,14 @@ impl<'a> Session<'a> {
                 provenance::record_raw_settings(&self.out, &self.env).map_err(RunError::from)?;
             }
             let ran_before = self.ran;
-            for repeat in 1..=block.repeats {
-                self.run_repeat(block, repeat)?;
-                if (index, repeat) == (0, 1) && block.repeats > 1 && self.ran > 0 {
+            for round in 1..=block.rounds {
+                self.run_round(block, round)?;
+                if (index, round) == (0, 1) && block.rounds > 1 && self.ran > 0 {
                     self.log_update(progress::first_chart(&self.out));
                 }
             }
-            if self.ran > ran_before {
-                self.log_update(progress::after_block(self.plan, index, &self.out, self.pace));
+            if let Some(last_row) = self.rows.last().filter(|_| self.ran > ran_before) {
+                self.log_update(progress::after_block(self.plan, index, &self.out, last_row, self.pace));
             }
         }
         self.run_survival()?;
@@ -116,8 +129,8 @@ impl<'a> Session<'a> {
             self.plan.survival.iter().filter_map(|round| super::survival::pending(round, &self.out)).collect();
         let mut left_s = crate::plan::survival::seconds(&crashes);
         for block in &self.plan.blocks {
-            for repeat in 1..=block.repeats {
-                let tasks = self.tasks(block, repeat);
+            for round in 1..=block.rounds {
+                let tasks = self.tasks(block, round);
                 let is_incomplete = self.is_incomplete(&tasks);
                 let missing = tasks.iter().filter(|task| is_incomplete || !self.has_result(&task.run_id));
                 left_s += missing.map(|task| estimate::of_row(self.plan, block, &task.row).seconds).sum::<f64>();
@@ -128,7 +141,12 @@ impl<'a> Session<'a> {
 
     fn run_survival(&mut self) -> Result<(), SessionError> {
         for round in &self.plan.survival {
-            self.progress.set_message(format!("{} {}", survival::NAME, round.systems.join(", ")));
+            let systems: Vec<&str> = round.systems.iter().map(|system| labels::system_name(system)).collect();
+            self.progress.set_message(format!(
+                "Crash test, {}: {}",
+                round.trial.crash.event.label(),
+                systems.join(", ")
+            ));
             super::survival::run(&self.env, round, &self.out, |line| self.log(line))?;
             self.done_s += crate::plan::survival::seconds(std::slice::from_ref(round));
             self.progress.set_position(ticks(self.done_s));
@@ -136,23 +154,22 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Runs all rows of one repeat of a block.
-    fn run_repeat(&mut self, block: &Block, repeat: u32) -> Result<(), SessionError> {
-        let tasks = self.tasks(block, repeat);
+    /// Runs all rows of one round of a block.
+    fn run_round(&mut self, block: &Block, round: u32) -> Result<(), SessionError> {
+        let tasks = self.tasks(block, round);
         self.discard_if_incomplete(&tasks);
+        if self.progress.is_hidden() && !tasks.iter().all(|task| self.has_result(&task.run_id)) {
+            self.log(&progress::round_title(block, round));
+        }
         for task in &tasks {
             self.run_row(block, task)?;
         }
         let ids = tasks.into_iter().map(|task| task.run_id).collect();
         fill_ceilings(&mut self.rows, &ids);
-        if let Some(noise) = noise(&self.rows, &ids) {
-            self.log(&format!("{} repeat {repeat}: {noise} (noisy)", block.workload));
-            flag_rows(&mut self.rows, &ids, "noisy");
-        }
         Ok(csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?)
     }
 
-    /// Discards the rows of an incomplete repeat, so that all of them run again. Rows are compared within a repeat and
+    /// Discards the rows of an incomplete round, so that all of them run again. Rows are compared within a round and
     /// must be measured back to back. Rows that violated their guarantees are kept.
     fn discard_if_incomplete(&mut self, tasks: &[Task]) {
         if self.is_incomplete(tasks) {
@@ -165,59 +182,41 @@ impl<'a> Session<'a> {
         tasks.iter().any(has_row) && !tasks.iter().all(has_row)
     }
 
-    /// Returns the tasks of one repeat in execution order, between two `raw` runs if the block has ceilings.
-    fn tasks(&self, block: &Block, repeat: u32) -> Vec<Task> {
-        let rows = rotated_order(&block.rows, repeat, block.repeats);
+    /// Returns the tasks of one round in execution order, between two `raw` runs if the block has ceilings.
+    fn tasks(&self, block: &Block, round: u32) -> Vec<Task> {
+        let rows = self.order.of_round(&block.rows, round);
         let mut order: Vec<(RowName, &str)> = rows.into_iter().map(|row| (row, "")).collect();
         if block.has_ceilings {
-            let raw = RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() };
+            let raw = RowName::raw();
             order.insert(0, (raw.clone(), "before"));
             order.push((raw, "after"));
         }
         let task = |(index, (row, place)): (usize, &(RowName, &str))| {
             let later = order[index + 1..].iter().map(|(row, _)| row);
             Task {
-                kill: repeat == block.repeats && self.is_killed(block, row, later),
-                ..self.task(block, row, repeat, place)
+                kill: round == block.rounds && self.is_killed(block, row, later),
+                ..self.task(block, row, round, place)
             }
         };
         order.iter().enumerate().map(task).collect()
     }
 
-    fn task(&self, block: &Block, row: &RowName, repeat: u32, place: &str) -> Task {
-        let deployment = match row.deployment {
-            Deployment::Embedded => "e",
-            Deployment::Networked => "n",
-        };
-        let mut parts = vec![
-            block.workload.clone(),
-            block.case.key(),
-            format!("{}-{deployment}", row.system),
-            row.variant.clone(),
-            place.to_owned(),
-            format!("r{repeat}"),
-        ];
-        parts.retain(|part| !part.is_empty());
-        let run_id = parts.join(".");
+    fn task(&self, block: &Block, row: &RowName, round: u32, place: &str) -> Task {
         Task {
-            run_id,
-            workload: block.workload.clone(),
-            case: block.case.clone(),
-            row: row.clone(),
-            repeat,
-            kill: false,
             load: self.plan.load(&block.case, row),
             flags: self.plan.fits_in_cache(&block.case).then(|| "fits-in-cache".to_owned()).into_iter().collect(),
+            ..Task::new(block, row, round, place)
         }
     }
 
-    /// Returns true if the row's last repeat ends with SIGKILL. A broker that needs a warm-up is killed only after the
-    /// last of the rows that share it, and never in a read case, where the kill precedes the measurement.
+    /// Returns true if the row's last round ends with SIGKILL. A broker that needs a warm-up is killed only after the
+    /// last of the rows that share it. No system is killed in a read case. The kill would precede the measurement, and
+    /// that round would then measure a different thing than the others.
     fn is_killed<'r>(&self, block: &Block, row: &RowName, mut later: impl Iterator<Item = &'r RowName>) -> bool {
-        if !registry::find(&self.env.tools, &row.system, row.deployment).is_some_and(|system| system.needs_warmup()) {
-            return !matches!(row.system.as_str(), "null" | "raw");
-        }
         let writes = |block: &Block| block.case.kind.load_mode() != LoadMode::Read;
+        if !self.needs_warm_up(row) {
+            return writes(block) && !matches!(row.system.as_str(), "null" | "raw");
+        }
         let shares = |other: &Block, other_row: &RowName| other.broker(other_row) == block.broker(row);
         let mut later_blocks = self.plan.blocks.iter().skip_while(|other| !std::ptr::eq(*other, block)).skip(1);
         writes(block)
@@ -225,9 +224,15 @@ impl<'a> Session<'a> {
             && !later_blocks.any(|other| writes(other) && other.rows.iter().any(|row| shares(other, row)))
     }
 
+    fn needs_warm_up(&self, row: &RowName) -> bool {
+        registry::find(&self.env.tools, &row.system, row.deployment).is_some_and(|system| system.needs_warmup())
+    }
+
     fn run_row(&mut self, block: &Block, task: &Task) -> Result<(), SessionError> {
         let label = format!("{} {} {}", task.workload, task.row.system, task.row.variant);
-        self.progress.set_message(label.clone());
+        let turn = format!("{}: {}", progress::round_title(block, task.round), labels::system_name(&task.row.system));
+        let may_warm_up = task.round == 1 && self.needs_warm_up(&task.row);
+        self.progress.set_message(if may_warm_up { format!("{turn}, with its warm-up") } else { turn });
         if self.has_result(&task.run_id) {
             return Ok(());
         }
@@ -235,15 +240,17 @@ impl<'a> Session<'a> {
         check_stop()?;
         let started = Instant::now();
         let mut outcome = run::run(&self.env, &mut self.servers, task)?;
-        // A warm JVM sometimes compiles again, which slows a short run down and leaves all repeats of the row without a
-        // ratio. That run then serves as more warm-up, unless it has killed the broker: the next one would be cold.
-        let was_compiling = outcome.summary.error.is_empty() && outcome.summary.has_flag("not-warm");
-        if was_compiling && block.repeats > 1 && !task.kill {
-            self.log(&format!("{label}: the JIT compiler was busy; measuring once more"));
+        // The rehearsal covers only the writes, so the first round may still find the JIT compiler busy. It then counts
+        // as more warm-up. No later round is ever replaced, because choosing among results would bias the interval.
+        let deadline = Instant::now() + Duration::from_secs_f64(self.plan.profile.warmup_s_max / 3.0);
+        let was_compiling = |row: &SummaryRow| row.error.is_empty() && row.has_flag("not-warm");
+        while may_warm_up && block.rounds > 1 && was_compiling(&outcome.summary) && Instant::now() < deadline {
             outcome = run::run(&self.env, &mut self.servers, task)?;
         }
         self.pace.record(estimated_s, started.elapsed().as_secs_f64());
-        self.log(&progress_line(&label, &outcome.summary));
+        if self.is_verbose || !outcome.summary.error.is_empty() {
+            self.log(&progress_line(&label, &outcome.summary));
+        }
         self.save(outcome)?;
         self.ran += 1;
         self.done_s += estimated_s;
@@ -302,23 +309,6 @@ fn progress_line(label: &str, row: &SummaryRow) -> String {
     format!("{label}: {rate} in {:.2} s{p99}, {status} {}", row.duration_s, row.flags)
 }
 
-/// Returns the order of the rows in a repeat, so that drift in the machine's speed does not always hit the same rows.
-/// The order rotates. With fewer repeats than rows, rotation barely changes which row precedes which, so every second
-/// order is also reversed.
-fn rotated_order<R: Clone>(rows: &[R], repeat: u32, repeats: u32) -> Vec<R> {
-    let (mut rows, turn) = (rows.to_vec(), repeat as usize - 1);
-    let places = rows.len().max(1);
-    if rows.len() <= repeats as usize {
-        rows.rotate_left(turn % places);
-        return rows;
-    }
-    rows.rotate_left(turn / 2 % places);
-    if turn % 2 == 1 {
-        rows.reverse();
-    }
-    rows
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -356,33 +346,23 @@ mod tests {
     }
 
     #[test]
-    fn each_row_runs_before_and_after_each_other_one() {
-        let orders = [1, 2, 3].map(|repeat| rotated_order(&["a", "b", "c", "d"], repeat, 3).concat());
-        assert_eq!(orders, ["abcd", "dcba", "bcda"]);
-        assert_eq!(
-            [1, 2, 3].map(|repeat| rotated_order(&["ours", "baseline"], repeat, 9)[0]),
-            ["ours", "baseline", "ours"]
-        );
-    }
-
-    #[test]
-    fn an_interrupted_repeat_is_rerun_in_full() {
+    fn an_interrupted_round_is_rerun_in_full() {
         let out = tempfile::tempdir().unwrap();
         let plan = plan("reference");
         let block = &plan.blocks[0];
         let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
         let whole_s = session.left_s();
-        let repeats = [1, 2].map(|repeat| session.tasks(block, repeat));
-        for task in repeats[0].iter().chain(&repeats[1][..3]) {
+        let rounds = [1, 2].map(|round| session.tasks(block, round));
+        for task in rounds[0].iter().chain(&rounds[1][..3]) {
             session.save(outcome(&task.run_id, 1, 1.0)).unwrap();
         }
         session.rows.last_mut().unwrap().flags = "killed disproved".into();
         assert!(session.left_s() < whole_s);
-        for tasks in &repeats {
+        for tasks in &rounds {
             session.discard_if_incomplete(tasks);
         }
         let left = |tasks: &[Task]| tasks.iter().filter(|task| session.has_result(&task.run_id)).count();
-        assert_eq!((left(&repeats[0]), left(&repeats[1])), (repeats[0].len(), 1));
+        assert_eq!((left(&rounds[0]), left(&rounds[1])), (rounds[0].len(), 1));
     }
 
     #[test]
@@ -410,10 +390,10 @@ mod tests {
 
     #[test]
     #[cfg(feature = "kafka")]
-    fn a_warm_broker_is_killed_once_and_walrus_after_every_row() {
+    fn a_warm_broker_is_killed_once_and_walrus_after_every_block_of_writes() {
         let (out, plan) = (tempfile::tempdir().unwrap(), plan("quick"));
         let session = Session::open(env(out.path()), &plan, out.path()).unwrap();
-        let tasks: Vec<Task> = plan.blocks.iter().flat_map(|block| session.tasks(block, block.repeats)).collect();
+        let tasks: Vec<Task> = plan.blocks.iter().flat_map(|block| session.tasks(block, block.rounds)).collect();
         let kills = |system: &str| -> Vec<bool> {
             tasks
                 .iter()
@@ -421,8 +401,8 @@ mod tests {
                 .map(|task| task.kill)
                 .collect()
         };
-        assert_eq!(kills("kafka"), [false, false, false, false, false, true]);
-        assert_eq!(kills("walrus-kafka"), [true; 6]);
+        assert_eq!(kills("kafka"), [false, false, false, false, true]);
+        assert_eq!(kills("walrus-kafka"), [true, false, false, false, true]);
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! Searches for the best settings of `raw`, so that the ceiling is the hardware's and not that of one way to write.
 
-use walrus_drivers::Deployment;
-
 use crate::error::{RunError, check_stop};
 use crate::plan::Plan;
 use crate::plan::profile::RowName;
@@ -37,7 +35,7 @@ fn try_raw(env: &mut Env, plan: &Plan, case: &Case, table: &toml::Table) -> Resu
         return Ok(0.0);
     }
     env.raw_settings.insert(case.ceiling_key(), table.clone());
-    let row = RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() };
+    let row = RowName::raw();
     let task = trial_task("raw-trial", case, row, plan.profile.raw_trial_s);
     let mut servers = WarmServers::new(&env.bench_dir, WarmUp { window_s: 0.0, s_max: 0.0 });
     Ok(run::run(env, &mut servers, &task)?.summary.records_per_s)
@@ -49,7 +47,7 @@ fn trial_task(workload: &str, case: &Case, row: RowName, seconds: f64) -> Task {
         workload: workload.into(),
         case: case.clone(),
         row,
-        repeat: 1,
+        round: 1,
         kill: false,
         load: Load {
             record_bytes: case.record_bytes,

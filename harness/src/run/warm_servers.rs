@@ -15,6 +15,9 @@ use crate::plan::workload::Kind;
 use crate::run::Task;
 use crate::run::warm_up::{WarmUp, await_deletion, remove_topics};
 
+/// A server's settings, and whether it is a control.
+type Key = (String, bool);
+
 /// A running server with its data directory.
 pub struct Running {
     /// Always present. Runs take an `Option`, because embedded systems have no server.
@@ -22,7 +25,7 @@ pub struct Running {
     /// Seconds of warm-up before the current run.
     pub warmed_s: f64,
     /// Setups with the same key can share the server. `None` if it serves only one run.
-    key: Option<String>,
+    key: Option<Key>,
     /// The keys of the loads that the server has rehearsed.
     rehearsed: HashSet<String>,
     /// Removed on drop, including after an error.
@@ -68,8 +71,9 @@ impl WarmServers {
     /// Resumes or starts the server for this task, warms it up for the task's load, and sets `data_dir` and `endpoint`
     /// in `setup`.
     pub fn take(&mut self, system: &dyn System, setup: &mut Setup, task: &Task) -> Result<Running, RunError> {
-        // A failover run needs a server of its own, which detects failures.
-        let key = (task.case.kind != Kind::Failover).then(|| system.server_key(setup));
+        // A failover run needs a server of its own, which detects failures. So does a control: two JVMs compile the
+        // same code differently, and a shared one would hide that error.
+        let key = (task.case.kind != Kind::Failover).then(|| (system.server_key(setup), task.row.is_control()));
         let mut running = match self.suspended.iter().position(|running| running.key == key) {
             Some(index) => self.suspended.remove(index),
             None => self.start(system, setup, key)?,
@@ -93,7 +97,7 @@ impl WarmServers {
         Ok(running)
     }
 
-    fn start(&self, system: &dyn System, setup: &Setup, key: Option<String>) -> Result<Running, RunError> {
+    fn start(&self, system: &dyn System, setup: &Setup, key: Option<Key>) -> Result<Running, RunError> {
         let data_dir = tempfile::Builder::new().prefix("server-").tempdir_in(&self.dir)?;
         let mut setup = Setup { data_dir: data_dir.path().to_owned(), ..setup.clone() };
         setup.variant.extend(key.is_some().then(|| walrus_drivers::SUSPENDABLE.to_owned()));

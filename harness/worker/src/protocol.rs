@@ -76,6 +76,9 @@ pub struct Load {
     pub seconds: Option<f64>,
     /// Stop after all producers together have sent this many bytes. The first limit reached applies.
     pub payload_bytes: Option<u64>,
+    /// Whether the load is so short that its preparation must not be timed. Before `go`, each producer then writes to
+    /// all its topics, and builds the batches for its share of `payload_bytes` if its client can.
+    pub is_burst: bool,
     /// Total records per second for an open loop, or `None` for a closed loop.
     pub rate_per_s: Option<f64>,
     /// Initial seconds of an open loop whose latencies are discarded.

@@ -18,6 +18,9 @@ use crate::meminfo;
 use crate::protocol::{Drained, Event, Load};
 use crate::record::{Assignment, Body, COMPRESSION_RATIO};
 
+/// Records that each producer writes before a burst: about one large batch.
+const PRIMING_RECORDS: u64 = 1024;
+
 /// The state that the threads of a load share.
 struct Job<'a> {
     setup: &'a Setup,
@@ -91,10 +94,15 @@ impl<'a> Job<'a> {
         Some(schedule)
     }
 
-    /// Returns the number of records that each producer sends before an open loop on a keyed topic. They fill its
-    /// retention, if it has any.
+    /// Returns the number of records that each producer sends before the clock starts. Before an open loop, they fill
+    /// the retention, if there is any.
     fn prefill_records(&self) -> u64 {
         let Job { setup, load, .. } = self;
+        if load.is_burst {
+            // The first record opens the connection, and makes a broker prepare the topic's files. Both happen once in
+            // the life of a real producer, but would be a noticeable part of a one-second round.
+            return PRIMING_RECORDS.max(Assignment::of(setup).topics_of(0));
+        }
         if setup.usage == Usage::Sparse {
             // A broker prepares files and producer state for a partition's first record. With so few records, that
             // would be a large part of the measured CPU time.
@@ -139,6 +147,8 @@ impl<'a> Job<'a> {
             self.followers.wait_ready()?;
             let limit = self.limit(Instant::now(), Some(WAIT_S_MAX));
             producer_loop.prefill(producer.as_mut(), self.prefill_records(), setup.in_flight_bytes, &limit)?;
+            let share = load.payload_bytes.filter(|_| load.is_burst).map(|bytes| bytes / u64::from(setup.producers));
+            let has_prebuilt = share.is_some_and(|bytes| producer_loop.prebuild(producer.as_mut(), bytes));
             let _ = messages.send(ProducerMessage::Ready);
             let Some((start, limit)) = self.started.wait() else { return Ok(None) };
             let quiet = self.quiet_per_s(id).map(|rate| Schedule::new(*start, 1, rate, Duration::ZERO));
@@ -151,6 +161,11 @@ impl<'a> Job<'a> {
                 }
                 None => producer_loop.run_closed(producer.as_mut(), window, limit, progress),
             };
+            if has_prebuilt {
+                // Freeing the batches would take CPU time while other producers are still being timed. The worker runs
+                // only this job, so its exit frees them.
+                std::mem::forget(producer);
+            }
             result.inspect_err(|_| limit.abort()).map(Some)
         };
         let _ = match work() {

@@ -1,8 +1,9 @@
 //! A minimal Kafka client, selected by the variant word `light`.
 //!
 //! librdkafka uses more CPU time per record than a broker does, so on a shared machine it limits every broker alike.
-//! This client only copies and checksums each record. It sends the same requests to every broker, and supports topics
-//! of one partition with uncompressed batches. librdkafka still creates and deletes the topics.
+//! This client only copies and checksums each record, and for a burst it does even that before the clock starts. It
+//! sends the same requests to every broker, and supports topics of one partition with uncompressed batches. librdkafka
+//! still creates and deletes the topics.
 //!
 //! ```text
 //! link.rs  the connection to a topic's leader     producer.rs  idempotent, pipelined `Produce`

@@ -17,10 +17,12 @@ use super::link::{Link, take_response};
 use super::wire::{self, CRC_AT, CRC_END, Failure, put_varint, varint_bytes};
 use crate::protocol::socket::{self, Socket};
 use crate::sequence_ranges::SequenceRanges;
-use crate::{Ack, DriverError, Producer};
+use crate::{Ack, DriverError, Prebuilder, Producer};
 
 /// A broker recognizes duplicates only among a producer's last five batches.
 const IN_FLIGHT_MAX: usize = 5;
+/// The most bytes that [`Batch::push`] adds to a value: three varints and four single bytes.
+const RECORD_FRAMING_BYTES_MAX: usize = 19;
 /// How long the broker may wait for its replicas.
 const TIMEOUT_MS: i32 = 30_000;
 /// The error for a duplicate whose offset the broker no longer knows.
@@ -45,6 +47,8 @@ struct Partition<'a> {
     queue: VecDeque<Batch>,
     in_flight: usize,
     in_flight_max: usize,
+    /// Batches that were built ahead, and that follow those in `queue`.
+    prebuilt: VecDeque<Batch>,
     /// Acknowledged batches, whose memory is reused.
     spare: Vec<Batch>,
     /// Kafka's sequence number of the next record.
@@ -86,6 +90,10 @@ impl Batch {
         debug_assert_eq!(out.len() - self.start, HEADER_BYTES);
     }
 
+    fn has_room(&self, value: &[u8], config: &Config) -> bool {
+        self.request.len() + value.len() <= config.batch_bytes && self.count < config.batch_records
+    }
+
     fn push(&mut self, sequence_number: u64, value: &[u8]) {
         let out = &mut self.request;
         put_varint(out, 4 + varint_bytes(self.count) + varint_bytes(value.len()) + value.len());
@@ -116,7 +124,26 @@ impl Batch {
     }
 }
 
-impl Partition<'_> {
+impl<'a> Partition<'a> {
+    fn new(bootstrap: &'a str, topic: &'a str) -> Self {
+        Partition {
+            link: Link::new(bootstrap, topic),
+            queue: VecDeque::new(),
+            in_flight: 0,
+            in_flight_max: 1,
+            prebuilt: VecDeque::new(),
+            spare: Vec::new(),
+            next_sequence: 0,
+        }
+    }
+
+    /// Assigns Kafka's sequence number to the next record. It wraps around to 0.
+    fn take_sequence(&mut self) -> i32 {
+        let sequence = self.next_sequence;
+        self.next_sequence = sequence.checked_add(1).unwrap_or(0);
+        sequence
+    }
+
     /// Returns the time at which the next batch can be sent, or `None` if that takes a response or a record.
     fn next_send(&self) -> Option<Instant> {
         let batch = self.queue.get(self.in_flight).filter(|_| self.in_flight < self.in_flight_max)?;
@@ -191,19 +218,12 @@ impl<'a> LightProducer<'a> {
 
 impl Producer for LightProducer<'_> {
     fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
-        let partition = self.partitions.entry(topic).or_insert_with(|| Partition {
-            link: Link::new(self.bootstrap, &self.topics[topic]),
-            queue: VecDeque::new(),
-            in_flight: 0,
-            in_flight_max: 1,
-            spare: Vec::new(),
-            next_sequence: 0,
-        });
-        let sequence = partition.next_sequence;
-        partition.next_sequence = sequence.checked_add(1).unwrap_or(0);
+        let partition =
+            self.partitions.entry(topic).or_insert_with(|| Partition::new(self.bootstrap, &self.topics[topic]));
+        assert!(partition.prebuilt.is_empty(), "a record would overtake the prebuilt batches");
+        let sequence = partition.take_sequence();
         if let Some(batch) = partition.queue.back_mut().filter(|batch| batch.open_until.is_some()) {
-            if batch.request.len() + record.len() <= self.config.batch_bytes && batch.count < self.config.batch_records
-            {
+            if batch.has_room(record, &self.config) {
                 batch.push(sequence_number, record);
                 return Ok(());
             }
@@ -249,5 +269,36 @@ impl Producer for LightProducer<'_> {
 
     fn flush(&mut self) -> Result<(), DriverError> {
         self.partitions.values_mut().try_for_each(|partition| partition.flush(&mut self.acks))
+    }
+
+    fn as_prebuilder(&mut self) -> Option<&mut dyn Prebuilder> {
+        Some(self)
+    }
+}
+
+impl Prebuilder for LightProducer<'_> {
+    fn prebuild(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> bool {
+        let partition =
+            self.partitions.entry(topic).or_insert_with(|| Partition::new(self.bootstrap, &self.topics[topic]));
+        let sequence = partition.take_sequence();
+        if let Some(batch) = partition.prebuilt.back_mut() {
+            if batch.has_room(record, &self.config) {
+                batch.push(sequence_number, record);
+                return false;
+            }
+            batch.seal();
+        }
+        let request = Vec::with_capacity(self.config.batch_bytes + RECORD_FRAMING_BYTES_MAX);
+        let mut batch = Batch { request, ..Batch::default() };
+        batch.open(partition.link.topic, &self.identity, sequence, Duration::ZERO);
+        batch.push(sequence_number, record);
+        partition.prebuilt.push_back(batch);
+        true
+    }
+
+    fn send_prebuilt(&mut self, topic: usize) -> Result<(), DriverError> {
+        let partition = self.partitions.get_mut(&topic).expect("the topic has prebuilt batches");
+        partition.queue.push_back(partition.prebuilt.pop_front().expect("a prebuilt batch is left"));
+        partition.flush(&mut self.acks)
     }
 }

@@ -57,8 +57,12 @@ impl Limit<'_> {
     /// Reserves a portion large enough for a record of `record_bytes`, or the remainder. Returns 0 when the volume is
     /// used up.
     pub(super) fn take_portion(&self, record_bytes: u64) -> u64 {
+        self.take(PORTION_BYTES.max(record_bytes))
+    }
+
+    /// Reserves `portion` bytes, or the remainder, and returns their number.
+    pub(super) fn take(&self, portion: u64) -> u64 {
         let Some(left) = &self.bytes_left else { return u64::MAX };
-        let portion = PORTION_BYTES.max(record_bytes);
         let take = |left: u64| Some(left.saturating_sub(portion));
         // Cannot fail: the closure always returns a value.
         let before = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or(0);

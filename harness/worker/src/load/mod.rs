@@ -7,8 +7,10 @@ pub mod ack_log;
 mod limit;
 mod open_loop;
 mod pauses;
+mod prebuilt;
 mod transactions;
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -65,6 +67,8 @@ pub struct ProducerLoop {
     acks: AckTracker,
     ack_buffer: Vec<Ack>,
     next_sequence_number: u64,
+    /// For each prebuilt batch that has not been sent, the sequence number after its last record.
+    prebuilt_ends: VecDeque<u64>,
     completed_records: u64,
     acked_records: u64,
     acked_bytes: u64,
@@ -93,6 +97,7 @@ impl ProducerLoop {
             acks: AckTracker::default(),
             ack_buffer: Vec::with_capacity(4096),
             next_sequence_number: 0,
+            prebuilt_ends: VecDeque::new(),
             completed_records: 0,
             acked_records: 0,
             acked_bytes: 0,
@@ -140,10 +145,13 @@ impl ProducerLoop {
         let progress = Progress { is_ramping: true.into(), ..Progress::default() };
         while self.completed_records < records {
             if limit.is_over(Instant::now()) {
-                return Err(DriverError::System("timed out while filling the retention".into()));
+                return Err(DriverError::System("timed out while writing the records that precede the load".into()));
             }
             while self.next_sequence_number < records && self.in_flight_bytes < window && self.may_send(limit) {
                 self.send(producer, self.pool.record_bytes(self.next_sequence_number))?;
+            }
+            if self.next_sequence_number == records {
+                producer.flush()?;
             }
             self.collect(producer, HELD_WAIT, None, &progress)?;
         }
@@ -164,6 +172,9 @@ impl ProducerLoop {
         }
         self.pauses = self.pauses_after.map(|after| Pauses::new(limit.start, after, self.checkers.len()));
         let window = window.unwrap_or(0);
+        if self.send_prebuilt(producer, window, limit, progress)? {
+            return self.drain(producer, limit, None, progress);
+        }
         let mut portion = 0;
         loop {
             let over = self.fill(producer, window, limit, &mut portion, progress)?;

@@ -1,6 +1,8 @@
 //! Tests of the closed and the open loop.
 #![allow(clippy::unwrap_used)]
 
+use walrus_drivers::Prebuilder;
+
 use super::*;
 use crate::acks;
 
@@ -12,6 +14,20 @@ struct Half {
     in_flight_bytes_max: u64,
     reject: Option<u64>,
     at_once: bool,
+    /// The records that wait to be sent in batches of ten.
+    prebuilt: Vec<(u64, Vec<u8>)>,
+}
+
+impl Prebuilder for Half {
+    fn prebuild(&mut self, _topic: usize, sequence_number: u64, record: &[u8]) -> bool {
+        self.prebuilt.push((sequence_number, record.to_vec()));
+        self.prebuilt.len() % 10 == 1
+    }
+
+    fn send_prebuilt(&mut self, topic: usize) -> Result<(), DriverError> {
+        let batch: Vec<_> = self.prebuilt.drain(..self.prebuilt.len().min(10)).collect();
+        batch.iter().try_for_each(|(sequence_number, record)| self.send(topic, *sequence_number, record))
+    }
 }
 
 impl Producer for Half {
@@ -36,6 +52,10 @@ impl Producer for Half {
 
     fn has_acks(&self) -> bool {
         self.at_once
+    }
+
+    fn as_prebuilder(&mut self) -> Option<&mut dyn Prebuilder> {
+        Some(self)
     }
 
     fn flush(&mut self) -> Result<(), DriverError> {
@@ -144,4 +164,31 @@ fn the_open_loop_follows_its_schedule() {
     let result = producer_loop().run_open(&mut system, &schedule, &limit, &Progress::default()).unwrap();
     assert!(result.acked_set.sent <= 1000 && result.acked_set.sent > 500, "{}", result.acked_set.sent);
     assert_eq!(schedule.due_after(0, 100), Duration::from_millis(10));
+}
+
+#[test]
+fn prebuilt_batches_keep_the_window_and_the_volume_whether_or_not_they_run_out() {
+    for prebuilt_bytes in [1 << 20, 4 << 20] {
+        let assignment = Assignment { producers: 1, topics: 1, is_shared: false };
+        let mut producer_loop = ProducerLoop::new(0, assignment, &["a".into()], SIZES, Body::Random);
+        let mut system = Half::default();
+        producer_loop.prefill(&mut system, 3, 64 << 10, &Limit::new(Instant::now(), None, None)).unwrap();
+        assert!(producer_loop.prebuild(&mut system, prebuilt_bytes));
+        assert_eq!(system.sent.len(), 3, "nothing more is sent before the clock starts");
+
+        let limit = Limit::new(Instant::now(), None, Some(2 << 20));
+        let progress = Progress::default();
+        let result = producer_loop.run_closed(&mut system, Some(64 << 10), &limit, &progress).unwrap();
+        let timed: u64 = system.sent[3..].iter().sum();
+        assert!((54 << 10..=64 << 10).contains(&system.in_flight_bytes_max), "{}", system.in_flight_bytes_max);
+        assert!(timed.abs_diff(2 << 20) < 10 << 10, "{timed}");
+        assert_eq!(progress.bytes.into_inner(), timed);
+        assert_eq!(system.prebuilt.is_empty(), prebuilt_bytes < timed);
+        assert_eq!((result.acked_set.acked, result.rejected), (vec![(0, system.sent.len() as u64)], 0));
+    }
+}
+
+#[test]
+fn a_producer_of_several_topics_prebuilds_nothing() {
+    assert!(!producer_loop().prebuild(&mut Half::default(), 1 << 20));
 }
