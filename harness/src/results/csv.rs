@@ -118,7 +118,7 @@ pub struct SummaryRow {
     pub steal_pct: Option<f64>,
     /// Records that the system stored more than once.
     pub duplicates: u64,
-    /// Space-separated flags such as `killed` or `gap_ms=1200`, listed in `docs/benchmarks.md`.
+    /// Space-separated flags such as `killed` or `gap_ms=1200`, listed in `docs/reference/benchmark-flags.md`.
     #[serde(rename = "marks")]
     pub flags: String,
 }
