@@ -234,6 +234,8 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     let mut warnings = report_findings(missing.into_values().chain(found).collect())?;
     let mut described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle);
     described["skipped"] = serde_json::json!(skipped);
+    // A control must not be added to a run with other systems, which the report would then take for the same one.
+    described["fingerprint"]["control"] = serde_json::json!(args.control);
     resume::check(&out, &described["fingerprint"])?;
     let warmed = host::memory::warm_and_measure(&env.bench_dir, plan.profile.warm_memory_bytes);
     let result = warmed.map_err(SessionError::from).and_then(|freed_memory| {
@@ -273,6 +275,8 @@ impl RunArgs {
     fn options(&self) -> RunOptions {
         let has_baseline = self.baseline.is_some();
         let systems = match &self.control {
+            // The rows that are compared with Kafka are those of `walrus-kafka`.
+            Some(system) if system == "walrus" => vec![system.clone(), "walrus-kafka".to_owned()],
             Some(system) => vec![system.clone()],
             None if has_baseline && self.systems.is_empty() => vec!["walrus".to_owned()],
             None => self.systems.clone(),

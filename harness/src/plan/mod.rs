@@ -187,7 +187,8 @@ impl Plan {
             Kind::Tail => (profile.open_warmup_s + profile.open_s, None),
             Kind::Backlog => (profile.open_warmup_s + profile.sustained_s, None),
             Kind::Failover => (FAILOVER_S, None),
-            Kind::Transactions => (profile.timed_s, None),
+            // The first transactions also open the partitions, so a longer round dilutes that cost.
+            Kind::Transactions => (2.0 * profile.timed_s, None),
             Kind::Compaction => (FIXTURE_S_MAX, case.compaction_payload_bytes()),
             Kind::Queue => (profile.timed_s, case.queue().map(|queue| queue.records * case.record_bytes.max as u64)),
         };

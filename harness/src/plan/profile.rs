@@ -34,7 +34,7 @@ pub struct Profile {
     /// Seconds that a `sustained` case is measured after its ramp, and a `backlog` case after its warm-up. The `raw`
     /// row and a `saturation` case get a third.
     pub sustained_s: f64,
-    /// Duration of a `timed`, `transactions` or `queue` case in seconds.
+    /// Duration of a `timed` or `queue` case in seconds. Transactions get twice that.
     pub timed_s: f64,
     /// Duration of a `tail` case in seconds, after its warm-up.
     pub open_s: f64,

@@ -87,7 +87,7 @@ pub enum Kind {
     ReadCold,
     /// Reads the records back from the page cache.
     ReadWarm,
-    /// Closed loop of transactions, over the profile's `timed_s`.
+    /// Closed loop of transactions, over twice the profile's `timed_s`.
     Transactions,
     /// Compacts the records after they have been written.
     Compaction,

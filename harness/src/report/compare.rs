@@ -61,6 +61,7 @@ pub fn compare(before: &Results, after: &Results) -> Comparison {
 
 fn differences(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference> {
     let key = &after.key;
+    let (before, after) = (&in_rounds_of(before, after), &in_rounds_of(after, before));
     let compare = |measure: Measure| {
         let old = view::read(before, measure)?;
         let new = view::read(after, measure)?;
@@ -80,6 +81,14 @@ fn differences(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference> {
     };
     let gap = (key.workload == "sustained").then_some(Measure::GapMs);
     std::iter::once(Measure::of_case(key)).chain(gap).filter_map(compare).collect()
+}
+
+/// Keeps the rounds that `other` has too, if there are any. Only those enter the ratio, and a median that included the
+/// rest could contradict it.
+fn in_rounds_of<'a>(group: &RowGroup<'a>, other: &RowGroup<'_>) -> RowGroup<'a> {
+    let mut common = group.clone();
+    common.rows.retain(|row| other.rows.iter().any(|partner| partner.repeat == row.repeat));
+    if common.rows.is_empty() { group.clone() } else { common }
 }
 
 /// Describes a case briefly: `scaling networked page-cache 64p 10t`.

@@ -129,10 +129,12 @@ pub fn caveats(view: &View<'_>, card: &Scorecard) -> Vec<String> {
         (!keys.is_empty()).then(|| format!("{words}: {}.", places(&keys)))
     };
     let all = [
-        caveat("Not warm, so it may do better", &|group| {
+        caveat("Possibly still warming up, so it may do better", &|group| {
             gaining.contains(&&group.key) || group.mostly(|row| row.has_flag("not-warm") || row.has_flag("warm-up-cut"))
         }),
-        caveat("A fixed rate left no headroom, which inflates latency", &|group| view.is_saturated(group)),
+        caveat("A fixed rate left no headroom, which inflates latency and distorts CPU use", &|group| {
+            view.is_saturated(group)
+        }),
         caveat("The client was the bottleneck, so the broker may be faster", &|group| {
             group.mostly(|row| row.has_flag("client-bound"))
         }),

@@ -50,7 +50,7 @@ const MAIN: [Source; 11] = [
     ("Reads from the disk", &["read"], |case| case.phase == "cold", Measure::RecordsPerS),
     ("End-to-end p99 latency", FIXED_RATE, |case| case.load_mode == LoadMode::Tail, Measure::P99Us),
     ("Longest gap at full speed", &["sustained"], is_closed, Measure::GapMs),
-    ("Broker CPU", FIXED_RATE, |case| case.offered_per_s > 0, Measure::ServerCores),
+    ("Broker CPU at a fixed rate", FIXED_RATE, |case| case.offered_per_s > 0, Measure::ServerCores),
     ("Peak memory", FIXED_RATE, |case| case.offered_per_s > 0, Measure::MemoryMb),
     ("Failover time", &["failover"], |_| true, Measure::GapMs),
 ];

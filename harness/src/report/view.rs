@@ -1,7 +1,7 @@
 //! A run as the report sees it: which rows belong to a case, which client drove them, and what qualifies their values.
 
 use walrus_drivers::Deployment;
-use walrus_drivers::walrus::BASELINE;
+use walrus_drivers::walrus::{BASELINE, Baseline};
 
 use crate::chart::Tone;
 use crate::results::csv::{LoadMode, SummaryRow};
@@ -111,7 +111,8 @@ impl<'a> View<'a> {
     pub fn client(&self, key: &RowKey) -> Client {
         // A system from a settings file speaks Kafka's protocol if it has settings for Kafka's producer.
         let has_producer = || self.results.env["settings"][&key.system].to_string().contains("\"producer.");
-        match key.system.as_str() {
+        let words: Vec<String> = key.variant.split('-').map(str::to_owned).collect();
+        match if key.system == BASELINE { Baseline::counterpart(&words) } else { &key.system } {
             _ if key.deployment == Deployment::Embedded => Client::Embedded,
             _ if key.has("light") => Client::Light,
             "kafka-java" => Client::Java,

@@ -52,7 +52,15 @@ impl Run<'_> {
     /// Applies the row's load without measuring it, and returns the seconds that it took.
     fn warm_remote(&self, seconds: f64) -> Result<f64, RunError> {
         let (seconds, payload_bytes) = (Some(seconds), Some(WARM_UP_BYTES));
-        let load = Load { seconds, payload_bytes, has_ramp: false, quiet_per_s: None, ..self.task.load.clone() };
+        // As a burst, the whole volume would first be built in the client's memory.
+        let load = Load {
+            seconds,
+            payload_bytes,
+            is_burst: false,
+            has_ramp: false,
+            quiet_per_s: None,
+            ..self.task.load.clone()
+        };
         let mut worker = Worker::spawn(&self.spec(Job::Load(load)), None)?;
         wait_ready(&worker)?;
         let started = Instant::now();

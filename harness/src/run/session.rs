@@ -53,6 +53,8 @@ pub struct Session<'a> {
     ran: usize,
     servers: WarmServers,
     order: Order,
+    /// The rows that have run in this invocation, by workload and case. After a resume, the first is not round 1.
+    begun: HashSet<(String, String, RowName)>,
     /// Whether to print every run with its flags.
     is_verbose: bool,
 }
@@ -83,6 +85,7 @@ impl<'a> Session<'a> {
             ran: 0,
             servers,
             order: Order::default(),
+            begun: HashSet::new(),
             is_verbose: false,
         })
     }
@@ -178,8 +181,8 @@ impl<'a> Session<'a> {
     }
 
     fn is_incomplete(&self, tasks: &[Task]) -> bool {
-        let has_row = |task: &Task| self.rows.iter().any(|row| row.run_id == task.run_id);
-        tasks.iter().any(has_row) && !tasks.iter().all(has_row)
+        let has_result = |task: &Task| self.has_result(&task.run_id);
+        tasks.iter().any(has_result) && !tasks.iter().all(has_result)
     }
 
     /// Returns the tasks of one round in execution order, between two `raw` runs if the block has ceilings.
@@ -231,7 +234,8 @@ impl<'a> Session<'a> {
     fn run_row(&mut self, block: &Block, task: &Task) -> Result<(), SessionError> {
         let label = format!("{} {} {}", task.workload, task.row.system, task.row.variant);
         let turn = format!("{}: {}", progress::round_title(block, task.round), labels::system_name(&task.row.system));
-        let may_warm_up = task.round == 1 && self.needs_warm_up(&task.row);
+        let is_first = self.begun.insert((task.workload.clone(), task.case.key(), task.row.clone()));
+        let may_warm_up = is_first && self.needs_warm_up(&task.row);
         self.progress.set_message(if may_warm_up { format!("{turn}, with its warm-up") } else { turn });
         if self.has_result(&task.run_id) {
             return Ok(());
@@ -244,7 +248,12 @@ impl<'a> Session<'a> {
         // as more warm-up. No later round is ever replaced, because choosing among results would bias the interval.
         let deadline = Instant::now() + Duration::from_secs_f64(self.plan.profile.warmup_s_max / 3.0);
         let was_compiling = |row: &SummaryRow| row.error.is_empty() && row.has_flag("not-warm");
-        while may_warm_up && block.rounds > 1 && was_compiling(&outcome.summary) && Instant::now() < deadline {
+        while may_warm_up
+            && block.rounds > 1
+            && !task.kill
+            && was_compiling(&outcome.summary)
+            && Instant::now() < deadline
+        {
             outcome = run::run(&self.env, &mut self.servers, task)?;
         }
         self.pace.record(estimated_s, started.elapsed().as_secs_f64());

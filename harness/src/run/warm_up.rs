@@ -21,7 +21,7 @@ use crate::run::worker::Worker;
 use crate::run::{Task, compaction};
 use walrus_worker::protocol::{Event, Job, Load, Spec};
 
-/// A rehearsal ends with a round below this, which leaves a margin for the row.
+/// A rehearsal ends with a window below this, which leaves a margin for the row.
 const QUIET_PCT: f64 = jit::BUSY_PCT / 2.0;
 /// Maximum payload of a round over all replicas. It is deleted before the kernel writes much of it to the device.
 const ROUND_BYTES: u64 = 1 << 30;
@@ -148,12 +148,14 @@ impl WarmUp {
         }
     }
 
-    /// Runs rounds of all `parts` at once, until the compiler is quiet during one or the time is up.
+    /// Runs rounds of all `parts` at once, until the compiler has been quiet for a whole window or the time is up. A
+    /// burst is shorter than a window, and may fall between two compilations.
     pub fn rehearse(self, system: &dyn System, server: &dyn Server, parts: &[Part]) -> Result<(), RunError> {
         let started = Instant::now();
-        let mut is_warm = self.window_s <= 0.0;
-        while !is_warm && started.elapsed().as_secs_f64() < self.s_max {
-            is_warm = round(system, server, parts)?.is_none_or(|pct| pct <= QUIET_PCT);
+        let mut quiet_s = 0.0;
+        while quiet_s < self.window_s && started.elapsed().as_secs_f64() < self.s_max {
+            let (jit_pct, seconds) = round(system, server, parts)?;
+            quiet_s = if jit_pct.is_none_or(|pct| pct <= QUIET_PCT) { quiet_s + seconds } else { 0.0 };
             let topics = parts.iter().flat_map(|part| part.spec.setup.topics.clone()).collect();
             remove_topics(system, &Setup { topics, ..parts[0].spec.setup.clone() })?;
         }
@@ -161,8 +163,8 @@ impl WarmUp {
     }
 }
 
-/// Runs one round, and returns the compiler's percentage of the server's CPU time.
-fn round(system: &dyn System, server: &dyn Server, parts: &[Part]) -> Result<Option<f64>, RunError> {
+/// Runs one round, and returns the compiler's percentage of the server's CPU time, and the seconds under load.
+fn round(system: &dyn System, server: &dyn Server, parts: &[Part]) -> Result<(Option<f64>, f64), RunError> {
     let spawn = |part: &Part| Worker::spawn(&part.spec, part.command.clone());
     let mut workers: Vec<Worker> = parts.iter().map(spawn).collect::<Result<_, _>>()?;
     for worker in &workers {
@@ -173,15 +175,18 @@ fn round(system: &dyn System, server: &dyn Server, parts: &[Part]) -> Result<Opt
             unsafe { libc::setpriority(libc::PRIO_PROCESS, tid, CLIENT_NICE) };
         }
     }
+    let started = Instant::now();
     let jit = Jit::start(&server.pids());
     workers.iter_mut().try_for_each(|worker| worker.send("go"))?;
     for worker in &workers {
         while !matches!(worker.receive(WORKER_TIMEOUT, "warming up the server")?, Event::Drained(_)) {}
     }
-    if let [Part { spec, compacted_bytes: Some(bytes), .. }] = parts {
-        return Ok(compaction::compact(system, &spec.setup, server, *bytes, None)?.1.jit_pct);
-    }
-    Ok(jit.busiest_pct())
+    let jit_pct = if let [Part { spec, compacted_bytes: Some(bytes), .. }] = parts {
+        compaction::compact(system, &spec.setup, server, *bytes, None)?.1.jit_pct
+    } else {
+        jit.busiest_pct()
+    };
+    Ok((jit_pct, started.elapsed().as_secs_f64()))
 }
 
 /// Removes the topics of the setup from the running server.

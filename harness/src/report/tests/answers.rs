@@ -41,7 +41,8 @@ fn the_last_sentence_says_what_is_odd_about_the_machine() {
 
 #[test]
 fn a_caveat_needs_most_rounds_appears_once_and_changes_no_verdict() {
-    for (flag, words) in [("saturated", "no headroom"), ("not-warm", "Not warm"), ("client-bound", "the bottleneck")] {
+    for (flag, words) in [("saturated", "no headroom"), ("not-warm", "warming up"), ("client-bound", "the bottleneck")]
+    {
         for (flagged, mentions) in [(3, 0), (4, 1)] {
             let f = duel(|row| row.flags = if row.repeat <= flagged { flag.into() } else { String::new() });
             assert_eq!(page_of(&load(&f)).matches(words).count(), mentions, "{flag}");
@@ -55,7 +56,7 @@ fn a_system_that_gains_from_round_to_round_was_not_warm() {
     let faster = duel(|row| row.records_per_s *= f64::from(row.repeat));
     let cheaper = duel(|row| row.cpu_s_per_million_server = Some(9.0 / f64::from(row.repeat)));
     for f in [faster, cheaper] {
-        assert_eq!(caveats(&f), ["Not warm, so it may do better: Kafka in “Burst writes”."]);
+        assert_eq!(caveats(&f), ["Possibly still warming up, so it may do better: Kafka in “Burst writes”."]);
     }
     let mut f = duel(|_| {});
     f.summary.iter_mut().for_each(|row| row.records_per_s *= f64::from(1 << row.repeat));
@@ -143,4 +144,12 @@ fn each_variant_is_compared_with_its_own_baseline_and_only_speed_decides() {
     assert_eq!(verdicts(&f), [None; 3], "five rounds are too few");
     f.summary.iter_mut().for_each(|row| row.verified = row.system == BASELINE);
     assert_eq!(verdicts(&f), [None; 3], "this build failed");
+}
+
+#[test]
+fn a_regression_under_librdkafka_is_found() {
+    let mut f = Fixture::default();
+    f.add(&crate::results::fixture::tail_row("typical", "walrus-kafka", "tuned", 20e3, 100e3), |_| {});
+    f.add(&crate::results::fixture::tail_row("typical", BASELINE, "tuned", 20e3, 10e3), |_| {});
+    assert_eq!(baseline::verdicts(&View::of(&load(&f))), [Some(Verdict::Worse)]);
 }

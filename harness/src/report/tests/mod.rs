@@ -235,7 +235,7 @@ fn external_clusters_are_the_columns() {
     let two = card(&fixture::external(&["cluster-a", "cluster-b"]));
     assert_eq!(two.title(), "cluster-a vs cluster-b");
     assert_eq!(ratio(&two.lines[0]).as_deref(), Some("0.50 worse"));
-    assert!(two.missing.contains(&"Broker CPU") && two.columns[0].tone != two.columns[1].tone);
+    assert!(two.missing.contains(&"Broker CPU at a fixed rate") && two.columns[0].tone != two.columns[1].tone);
     let one = card(&fixture::external(&["staging"]));
     assert_eq!((one.title().as_str(), one.lines.len(), one.ratio_name()), ("staging benchmark", 3, None));
 }
