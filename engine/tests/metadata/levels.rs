@@ -40,7 +40,7 @@ fn refused_level(setup: Setup) -> Level {
 }
 
 fn founded_at_level_4() -> MetadataCluster {
-    let cluster = MetadataCluster::start(1);
+    let cluster = MetadataCluster::start_with_levels(1, "4");
     eventually("the founder is registered", || cluster.nodes[&NodeId(1)].view(|state| !state.nodes.is_empty()));
     cluster
 }
@@ -52,7 +52,7 @@ fn raise_to_5(cluster: &MetadataCluster) {
 
 #[test]
 fn a_node_that_was_downgraded_while_the_level_rose_gives_up_and_can_be_upgraded_again() {
-    let mut cluster = MetadataCluster::start(3);
+    let mut cluster = MetadataCluster::start_with_levels(3, "4");
     (1..=3).for_each(|id| restart(&mut cluster, id, "4-5"));
     cluster.stop_node(NodeId(3));
     raise_to_5(&cluster);

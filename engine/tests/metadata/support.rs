@@ -25,6 +25,8 @@ pub struct MetadataCluster {
     disks: BTreeMap<NodeId, u64>,
     /// The timeouts of nodes started from now on.
     pub timeouts: Timeouts,
+    /// The feature levels that the nodes support.
+    levels: Levels,
 }
 
 /// Stands in for the main runtime of every node.
@@ -39,6 +41,15 @@ impl MetadataCluster {
 
     /// Like [`Self::start`], with custom timeouts.
     pub fn start_with_timeouts(count: u64, timeouts: Timeouts) -> Self {
+        Self::found(count, timeouts, Levels::SUPPORTED)
+    }
+
+    /// Like [`Self::start`], with a release that supports `levels`.
+    pub fn start_with_levels(count: u64, levels: &str) -> Self {
+        Self::found(count, Timeouts::default(), levels.parse().expect("is a range"))
+    }
+
+    fn found(count: u64, timeouts: Timeouts, levels: Levels) -> Self {
         let mut cluster = MetadataCluster {
             root: tempfile::tempdir().expect("temp dir"),
             addresses: BTreeMap::new(),
@@ -46,6 +57,7 @@ impl MetadataCluster {
             listeners: BTreeMap::new(),
             disks: BTreeMap::new(),
             timeouts,
+            levels,
         };
         cluster.start_node(NodeId(1), &[]);
         for node_id in (2..=count).map(NodeId) {
@@ -82,7 +94,7 @@ impl MetadataCluster {
             client_listeners: BTreeMap::new(),
             seeds: Vec::new(),
             join: join.iter().map(|node_id| self.addresses[node_id].clone()).collect(),
-            levels: Levels::SUPPORTED,
+            levels: self.levels,
             address_is_known: false,
             stamp: DirectoryStamp::default(),
             member: None,

@@ -7,7 +7,8 @@
 //!
 //! | Level | Release | Adds |
 //! |---|---|---|
-//! | 4 | 0.4.0 | Everything. It is the lowest level at which this release runs |
+//! | 4 | 0.4.0 | Everything else. It is the lowest level at which this release runs |
+//! | 5 | Unreleased | [`Level::REPLICATION_THROTTLES`], [`Level::LAG_REPORTS`] |
 //!
 //! Levels 1 to 3 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
 //!
@@ -34,6 +35,10 @@ impl Level {
     /// Recording a loss keeps the manifest that may list the only copy of the lost records. Only the replay of an old
     /// Raft log runs below this level.
     pub const MANIFEST_BEFORE_LOSS: Level = Level(4);
+    /// The metadata stores Kafka's replication throttles, and a node may refuse a read that exceeds its throttle.
+    pub const REPLICATION_THROTTLES: Level = Level(5);
+    /// Nodes tell each other how slow they are, and a lease grant names the links that fail.
+    pub const LAG_REPORTS: Level = Level(5);
 }
 
 impl Default for Level {
@@ -58,7 +63,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level(4), max: Level(4) };
+    pub const SUPPORTED: Levels = Levels { min: Level(4), max: Level(5) };
 
     pub fn contains(self, level: Level) -> bool {
         (self.min..=self.max).contains(&level)
