@@ -25,7 +25,7 @@ const PARTITIONS: &[&str] = &[
     "read/request",
     "rpc/messages",
     "rpc/transactions",
-    "Log balance failures fetched_bytes follower_standing schedule transaction_hooks",
+    "Log balance failures fetched_bytes follower_standing schedule throttle transaction_hooks",
     "read/budget",
     "bucket_cache",
     "incomplete_segments",

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 const SECOND_NS: u128 = 1_000_000_000;
 /// The burst of repairs and compaction. It is short, because they compete with clients for the disk and the network.
-const BACKGROUND_BURST: Duration = Duration::from_millis(100);
+pub const BACKGROUND_BURST: Duration = Duration::from_millis(100);
 
 /// A lock-free token bucket. It never rejects: it goes into debt and says how long to wait. To change the rate, replace
 /// the bucket, which also forgives the debt that accrued at the old rate.

@@ -39,6 +39,7 @@ pub mod replication;
 pub mod rollover;
 pub mod rpc;
 pub mod schedule;
+pub mod throttle;
 pub mod transaction_hooks;
 pub mod transactions;
 pub mod watchdog;
@@ -75,6 +76,7 @@ use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
+use self::throttle::Throttle;
 use self::transaction_hooks::Transactions;
 
 /// This node's part of the replicated log. Only the modules of the log see its fields.
@@ -105,6 +107,8 @@ pub struct Log {
     /// Segments that this node has yet to catch up with.
     incomplete_segments: IncompleteSegments,
     balance: Balance,
+    send_throttle: Throttle,
+    fetch_throttle: Throttle,
     rollovers: Histogram,
     failures: Failures,
     transactions: Transactions,
@@ -135,6 +139,8 @@ impl Log {
             cleaned: AtomicBool::new(false),
             incomplete_segments: IncompleteSegments::default(),
             balance: Balance::default(),
+            send_throttle: Throttle::default(),
+            fetch_throttle: Throttle::default(),
             rollovers: Histogram::default(),
             failures: Failures::default(),
             context,

@@ -73,7 +73,12 @@ pub fn alter_request(topic: &str, setting: &str, value: Option<&str>) -> Increme
 
 /// Like [`alter_request`], for a setting of all brokers.
 pub fn alter_defaults_request(setting: &str, value: Option<&str>) -> IncrementalAlterConfigsRequest {
-    let mut request = alter_request("", setting, value);
+    alter_broker_request("", setting, value)
+}
+
+/// Like [`alter_request`], for a setting of the broker with this id, or of all brokers if it is empty.
+pub fn alter_broker_request(id: &str, setting: &str, value: Option<&str>) -> IncrementalAlterConfigsRequest {
+    let mut request = alter_request(id, setting, value);
     request.resources[0].resource_type = 4;
     request
 }

@@ -5,12 +5,10 @@ use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_producers_request::TopicRequest;
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
-use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
 use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
 use kafka_protocol::messages::{
     AlterPartitionReassignmentsRequest, ApiVersionsRequest, DescribeClusterRequest, DescribeConfigsRequest,
-    DescribeProducersRequest, DescribeQuorumRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest,
-    MetadataRequest, UpdateFeaturesRequest,
+    DescribeProducersRequest, DescribeQuorumRequest, ElectLeadersRequest, MetadataRequest, UpdateFeaturesRequest,
 };
 use walrus_testkit::frames::{idempotent_batch, name};
 
@@ -40,19 +38,6 @@ fn a_single_node_leads_its_quorum_and_cannot_leave() {
     let response = Client::connect(&broker).call(&request, 2);
     let quorum = &response.topics[0].partitions[0];
     assert_eq!((*quorum.leader_id, quorum.current_voters.len()), (1, 1));
-}
-
-#[test]
-fn a_reassignment_throttle_can_be_removed_but_not_set() {
-    let broker = TestBroker::start();
-    let mut client = Client::connect(&broker);
-    let codes = [0, 1].map(|operation| {
-        let rate = AlterableConfig::default().with_name("leader.replication.throttled.rate".into());
-        let node = AlterConfigsResource::default().with_resource_type(4).with_resource_name("1".into());
-        let resources = vec![node.with_configs(vec![rate.with_config_operation(operation)])];
-        client.call(&IncrementalAlterConfigsRequest::default().with_resources(resources), 1).responses[0].error_code
-    });
-    assert_eq!(codes, [42, 0], "INVALID_REQUEST");
 }
 
 #[test]

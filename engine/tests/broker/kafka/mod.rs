@@ -23,6 +23,7 @@ mod racks;
 mod record_errors;
 mod settings;
 mod slow_clients;
+mod throttles;
 mod topic_partitions;
 mod topics;
 mod unavailable;

@@ -20,4 +20,5 @@ mod rotation;
 mod settings;
 mod support;
 mod suspect_replicas;
+mod throttles;
 mod transient_errors;

@@ -67,7 +67,7 @@ pub fn from_flags(node: &Config) -> Result<SettingValues, ConfigError> {
 
 /// Changes the defaults that override the flags, or only validates the changes. With `replaces`, those that `changes`
 /// omits are removed. Once this returns `Ok`, no node accepts a write under the old defaults.
-pub async fn configure(
+pub(super) async fn configure(
     broker: &Arc<Broker>,
     changes: &[Change<'_>],
     replaces: bool,

@@ -35,6 +35,11 @@ impl Kind {
     /// Validates a value and returns it in the form in which Kafka reports it.
     pub(super) fn normalize(self, value: &str) -> Result<String, String> {
         if value.len() > VALUE_BYTES_MAX {
+            // `kafka-reassign-partitions.sh --throttle` lists every replica of its plan, and must not fail on a large
+            // topic. The throttles apply to all replicas anyway, so `*` means the same.
+            if self == Kind::Replicas && items(value).all(is_replica) {
+                return Ok("*".into());
+            }
             return Err(format!("a value can have at most {VALUE_BYTES_MAX} bytes"));
         }
         let value = value.trim();

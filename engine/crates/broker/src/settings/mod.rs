@@ -6,6 +6,7 @@
 //! --topic-default, AlterConfigs ──▶ defaults ─────┘
 //! ```
 
+pub mod brokers;
 pub mod defaults;
 pub mod groups;
 mod kind;
@@ -31,6 +32,8 @@ pub enum Source {
     Topic,
     /// It is set on the group.
     Group,
+    /// A client has set it for one broker.
+    Node,
     /// A client has set it for all brokers.
     Cluster,
     /// It follows from a command line flag.

@@ -15,6 +15,7 @@ use super::{Defaults, Source};
 pub(super) const UNLIMITED: &str = "9223372036854775807";
 
 const NO_EFFECT: &str = "None.";
+const ALL_ARE_THROTTLED: &str = "None. The brokers' replication throttles apply to all replicas, listed or not.";
 
 type Check = fn(&str, &Config) -> Result<(), String>;
 type Derive = fn(&TopicConfig, &Defaults<'_>) -> Option<(String, Source)>;
@@ -169,9 +170,9 @@ pub(super) static SETTINGS: &[Setting] = &[
         .effect("None. Batches keep the producer's compression."),
     setting("compression.zstd.level", "compression.zstd.level", Kind::Int(-131_072, 22), "3"),
     setting("file.delete.delay.ms", "log.segment.delete.delay.ms", Kind::Long(0), "60000"),
-    setting("follower.replication.throttled.replicas", "", Kind::Replicas, ""),
+    setting("follower.replication.throttled.replicas", "", Kind::Replicas, "").effect(ALL_ARE_THROTTLED),
     setting("index.interval.bytes", "log.index.interval.bytes", int(0), "4096"),
-    setting("leader.replication.throttled.replicas", "", Kind::Replicas, ""),
+    setting("leader.replication.throttled.replicas", "", Kind::Replicas, "").effect(ALL_ARE_THROTTLED),
     setting("preallocate", "log.preallocate", Kind::Boolean, "false"),
     setting("remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Kind::Long(-1), "-1")
         .effect("None. With tiering, other values are rejected."),

@@ -70,8 +70,14 @@ fn values_are_reported_in_the_form_that_kafka_uses() {
 }
 
 #[test]
+fn a_list_of_replicas_that_is_too_long_to_store_becomes_all_replicas() {
+    let name = "leader.replication.throttled.replicas";
+    assert_eq!(reported(&with(&[(name, &vec!["0:1"; 2000].join(","))]), name).0, "*");
+}
+
+#[test]
 fn invalid_values_are_rejected_with_the_name_of_the_setting() {
-    let long = vec!["0:1"; 2000].join(",");
+    let long = vec!["delete"; 2000].join(",");
     for (name, value) in [
         ("segment.bytes", "1048575"),
         ("segment.bytes", "2147483648"),
@@ -90,6 +96,7 @@ fn invalid_values_are_rejected_with_the_name_of_the_setting() {
         ("max.message.bytes", "67108865"),
         ("leader.replication.throttled.replicas", "*,0:1"),
         ("leader.replication.throttled.replicas", long.as_str()),
+        ("cleanup.policy", long.as_str()),
         ("message.timestamp.difference.max.ms", "1"),
     ] {
         let error = changed(new_topic(), name, Operation::Set, value).expect_err(name);

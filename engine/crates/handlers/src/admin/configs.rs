@@ -6,6 +6,7 @@ use std::sync::Arc;
 use walrus_broker::settings::{Change, Entry, Kind, Operation, Source, Value};
 use walrus_broker::{Broker, settings, topics};
 use walrus_client::protocol::NODE_SETTING_PREFIX;
+use walrus_common::types::NodeId;
 use walrus_config::Listed;
 use walrus_context::access::Operation::{AlterConfigs, DescribeConfigs};
 use walrus_context::access::{Resource, Session, audit};
@@ -74,9 +75,13 @@ pub(crate) async fn describe_configs<'a>(
         let defaults = Arc::clone(&defaults);
         Lazy(Box::new(move || {
             let (error_code, error_message) = code_and_message(described.clone().map(drop));
+            let of_node = |node_id| {
+                [settings::describe_broker(&defaults), settings::brokers::describe_throttles(broker, node_id)].concat()
+            };
             let entries = match &described {
                 Ok(Described::Topic(config)) => settings::describe_topic(config, &defaults),
-                Ok(Described::Node | Described::Nodes) => settings::describe_broker(&defaults),
+                Ok(Described::Node) => of_node(Some(broker.context.config.node_id)),
+                Ok(Described::Nodes) => of_node(None),
                 Ok(Described::Group(stored)) => settings::groups::describe(stored),
                 Err(_) => Vec::new(),
             };
@@ -186,18 +191,16 @@ async fn alter_one(
     validate_only: bool,
 ) -> Result<(), ApiError> {
     let Altered { resource_type, resource_name, mut changes, replaces } = altered;
-    // The empty name stands for all brokers.
-    if resource_type == NODE && resource_name.node(session, AlterConfigs)?.is_empty() {
-        let done = settings::defaults::configure(broker, &changes, replaces, validate_only).await;
+    if resource_type == NODE {
+        let node_id = parse_node(resource_name.node(session, AlterConfigs)?)?;
+        let done = settings::brokers::configure(broker, node_id, &changes, replaces, validate_only).await;
         if !validate_only {
-            audit::outcome(session, "changed the defaults of topic settings", "cluster", &done);
+            match node_id {
+                Some(node_id) => audit::outcome(session, "changed a node's settings", node_id, &done),
+                None => audit::outcome(session, "changed the settings of all nodes", "cluster", &done),
+            }
         }
         return done.map_err(|rejection| api_error(&rejection));
-    }
-    // A single broker has no dynamic configs, so deleting some succeeds and does nothing. An error would break
-    // `kafka-reassign-partitions.sh --verify`, which deletes the replication throttles of each broker.
-    if resource_type == NODE && !replaces && changes.iter().all(|change| change.operation == Operation::Delete) {
-        return Ok(());
     }
     if resource_type == GROUP {
         let name = resource_name.group(session, AlterConfigs).map_err(|error| share::explain(&error))?;
@@ -208,9 +211,7 @@ async fn alter_one(
         return done.map_err(|rejection| api_error(&rejection));
     }
     if resource_type != TOPIC {
-        let text = "only groups, topics and their defaults for all brokers (--entity-default) can be altered; \
-                    configure one broker with its command line flags";
-        return Err((Code::InvalidRequest, text.into()));
+        return Err((Code::InvalidRequest, "only topics, groups and brokers have configs".into()));
     }
     let name = resource_name.topic(session, AlterConfigs)?;
     if changes.iter().any(|change| change.name == OWNER) {
@@ -226,6 +227,15 @@ async fn alter_one(
         audit::outcome(session, "changed a topic's settings", name, &done);
     }
     done.map_err(|rejection| api_error(&rejection))
+}
+
+/// Parses the name of a broker resource. Returns `None` for the empty name, which stands for all brokers.
+fn parse_node(name: &str) -> Result<Option<NodeId>, ApiError> {
+    match name.parse() {
+        Ok(id) => Ok(Some(NodeId(id))),
+        Err(_) if name.is_empty() => Ok(None),
+        Err(_) => Err((Code::InvalidRequest, "a broker's name must be its node id, or empty for all brokers".into())),
+    }
 }
 
 /// Returns a topic's configs for a `CreateTopics` response. They match those of `DescribeConfigs`.
@@ -286,6 +296,7 @@ fn operation(code: i8) -> Result<Operation, Malformed> {
 fn source_code(source: Source) -> i8 {
     match source {
         Source::Topic => 1,
+        Source::Node => 2,
         Source::Cluster => 3,
         Source::Broker => 4,
         Source::Default => 5,

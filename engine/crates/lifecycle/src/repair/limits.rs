@@ -1,4 +1,5 @@
 //! Limits the bandwidth and the concurrency of repairs. Both depend on bytes, so small segments cause no extra pauses.
+//! The rate is that of a flag. The [replication throttles](walrus_partitions::throttle) apply in addition.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use walrus_common::token_bucket::TokenBucket;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
@@ -19,7 +20,7 @@ use walrus_partitions::partition::Partition;
 use walrus_partitions::replication::local_replicas::LOST_AFTER;
 use walrus_partitions::rpc::call;
 use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
-use walrus_partitions::{Log, rollover};
+use walrus_partitions::{Log, rollover, throttle};
 use walrus_store::{BatchError, Segment, StoreError};
 
 use super::limits::{FETCH_BYTES, Limits};
@@ -93,7 +94,8 @@ async fn give_up(
     let handle = segment.clone();
     let own = blocking(move || handle.examine(from)).await?.next;
     let Some(next) = data_loss::record(log, partition, info, from, own).await? else { return Ok(None) };
-    let (segment, epoch) = (segment.clone(), info.epoch.max(segment.fence_epoch()));
+    let epoch = info.epoch.max(segment.fence_epoch());
+    let segment = segment.clone();
     let write = move || {
         let appends = segment.local_end() == from;
         segment.placeholders(from, next)?.try_for_each(|placeholder| {
@@ -103,7 +105,8 @@ async fn give_up(
     blocking(write).await.map(|()| Some(next.index))
 }
 
-/// Fetches and stores the batches that follow the end of the local replica, up to [`FETCH_BYTES`].
+/// Fetches and stores the batches that follow the end of the local replica, up to [`FETCH_BYTES`]. Stores nothing if a
+/// replication throttle refuses the fetch, so that a throttled move still ends its slice on time.
 pub(super) async fn pull_next(
     log: &Arc<Log>,
     limits: &Limits,
@@ -111,7 +114,9 @@ pub(super) async fn pull_next(
     segment: &Segment,
     job: &Job,
 ) -> io::Result<()> {
-    let (bytes, _) = fetch(log, partition, &job.info, segment.local_end()).await?;
+    let Fetched::Batches { bytes, .. } = fetch(log, partition, &job.info, segment.local_end()).await? else {
+        return wait_for_throttle(log, job.uid()).await;
+    };
     let length = bytes.len();
     let epoch = job.info.epoch.max(segment.fence_epoch());
     let segment = segment.clone();
@@ -146,29 +151,68 @@ fn store(segment: &Segment, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError
     Ok(segment.wait_local_end_blocking(segment.next_index())?)
 }
 
-/// Fetches whole batches from index `from` on, from any other replica or else from the bucket. Returns them with the
-/// index after their last record. Fails with [`io::ErrorKind::NotFound`] if no copy has returned them.
-async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: u64) -> io::Result<(Bytes, u64)> {
+/// The result of one fetch.
+enum Fetched {
+    Batches {
+        bytes: Bytes,
+        /// The index after the last record.
+        end_index: u64,
+    },
+    /// A replication throttle has refused the fetch. That says nothing about whether the records exist.
+    Throttled,
+}
+
+/// Fetches whole batches from index `from` on, from any other replica or else from the bucket. Fails with
+/// [`io::ErrorKind::NotFound`] if no copy has returned them.
+async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: u64) -> io::Result<Fetched> {
+    if !log.fetch_throttle().admits(log.throttle_rates().fetch_bytes_per_second) {
+        return Ok(Fetched::Throttled);
+    }
+    let charged = |bytes: Bytes, end_index| {
+        log.fetch_throttle().charge(bytes.len());
+        Fetched::Batches { bytes, end_index }
+    };
     let spec = segment_spec(partition.id, &partition.config(), info).into();
+    let read = if log.context().metadata.level() >= Level::REPLICATION_THROTTLES {
+        ReplicaRequest::ThrottledRead { spec, from, max_bytes: FETCH_BYTES }
+    } else {
+        ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES }
+    };
     let mut sources: Vec<_> =
         info.replicas.iter().filter(|replica| replica.node_id != log.context().config.node_id).collect();
-    // Try unresponsive nodes last. Otherwise every fetch could first wait for the timeout of an unreachable node.
+    // Try unresponsive nodes last, and not at all if another node is only throttled. Otherwise every fetch could first
+    // wait for the timeout of an unreachable node.
     sources.sort_cold_by_key(|replica| log.is_unresponsive(replica.node_id));
+    let mut is_throttled = false;
     for replica in sources {
-        let read = ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES };
-        if let Ok((ReplicaResponse::Batches { end_index, .. }, bytes)) =
-            call(log, replica.node_id, read, &Bytes::new()).await
-            && end_index > from
-        {
-            return Ok((bytes, end_index));
+        if is_throttled && log.is_unresponsive(replica.node_id) {
+            continue;
         }
+        match call(log, replica.node_id, read.clone(), &Bytes::new()).await {
+            Ok((ReplicaResponse::Batches { end_index, .. }, bytes)) if end_index > from => {
+                return Ok(charged(bytes, end_index));
+            }
+            Ok((ReplicaResponse::Throttled, _)) => is_throttled = true,
+            _ => {}
+        }
+    }
+    if is_throttled {
+        return Ok(Fetched::Throttled);
     }
     if let Phase::Sealed { count, .. } = info.phase
         && let Some(copied) = copies::read(log, info.uid(partition.id), from..count, FETCH_BYTES).await
     {
-        return Ok((copied.bytes, copied.end_index));
+        return Ok(charged(copied.bytes, copied.end_index));
     }
     Err(io::Error::new(io::ErrorKind::NotFound, "failed to read from any other copy"))
+}
+
+/// Pauses before a throttled fetch is repeated. Fails if the segment is gone, because its partial file would otherwise
+/// stay for as long as the throttle refuses.
+async fn wait_for_throttle(log: &Log, uid: SegmentUid) -> io::Result<()> {
+    tokio::time::sleep(throttle::RETRY).await;
+    let exists = log.context().metadata.view(|state| state.segment(uid).is_some());
+    if exists { Ok(()) } else { Err(io::Error::other("the segment was deleted or compacted during the repair")) }
 }
 
 /// Repairs the damage that reads have met. `unreadable` has the time of the first device error of each replica.
@@ -219,13 +263,18 @@ pub(super) async fn repair_ranges(
 ) -> io::Result<Repaired> {
     for range in corrupt {
         // The records past the sealed count are no part of the segment.
-        let (mut next, end) = (range.start, range.end.min(segment.sealed_count().unwrap_or(u64::MAX)));
+        let end = range.end.min(segment.sealed_count().unwrap_or(u64::MAX));
+        let mut next = range.start;
         while next < end {
-            let Ok((bytes, end_index)) = fetch(log, partition, info, next).await else {
+            let Ok(fetched) = fetch(log, partition, info, next).await else {
                 match give_up(log, partition, segment, info, next).await? {
                     Some(resumed) => next = resumed,
                     None => return Ok(Repaired::Shortened),
                 }
+                continue;
+            };
+            let Fetched::Batches { bytes, end_index } = fetched else {
+                wait_for_throttle(log, segment.spec().uid).await?;
                 continue;
             };
             limits.throttle(bytes.len()).await;

@@ -11,7 +11,8 @@ use walrus_security::Secret;
 use walrus_security::access::Change;
 
 use super::{
-    CompactionStep, CursorInfo, Incarnation, NodeInfo, OwnerToken, Replica, SecurityMode, SettingValues, TopicConfig,
+    CompactionStep, CursorInfo, Incarnation, NodeInfo, OwnerToken, Replica, SecurityMode, SettingValues, ThrottleRates,
+    TopicConfig,
 };
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
@@ -202,6 +203,9 @@ pub enum Command {
     /// Replaces the defaults that clients have set. Stale if `version` is not their
     /// [current one](crate::state::TopicDefaults::version).
     SetDefaults { version: u64, values: SettingValues },
+    /// Replaces the replication throttles of a node, or the defaults for `None`. Stale unless they are `from`. There is
+    /// no common version, because Kafka's tools change the throttles of all nodes concurrently.
+    SetThrottles { node_id: Option<NodeId>, from: ThrottleRates, to: ThrottleRates },
     /// Advances a partition's log start offset. The partition's leader has validated `upto`.
     DeleteRecords {
         #[serde(rename = "topic_id")]

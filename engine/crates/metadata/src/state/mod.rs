@@ -29,6 +29,7 @@ mod security;
 pub mod segment_spec;
 mod segments;
 mod survivor;
+mod throttles;
 mod topics;
 mod transactions;
 
@@ -55,6 +56,7 @@ pub use self::partitions::{PartitionIndex, Partitions, PartitionsVersion, Totals
 pub use self::security::{SecurityMode, SecurityModes};
 pub use self::segments::{ChainVersion, Segments};
 pub use self::survivor::{Holdings, Remains};
+pub use self::throttles::{ThrottleRates, Throttles};
 pub use self::topics::TopicInfo;
 pub use self::transactions::TransactionBounds;
 
@@ -108,6 +110,8 @@ pub struct State {
     pub access: Access,
     #[serde(default, skip_serializing_if = "is_default")]
     pub topic_defaults: TopicDefaults,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub throttles: Throttles,
     /// Identifies this cluster in its bucket.
     #[serde(default, skip_serializing_if = "is_default")]
     pub owner_tokens: OwnerTokens,
@@ -140,6 +144,7 @@ impl State {
             }
             Command::RequestDefaults { by, values } => self.request_defaults(*by, values),
             Command::SetDefaults { version, values } => self.set_defaults(*version, values),
+            Command::SetThrottles { node_id, from, to } => self.set_throttles(*node_id, *from, *to),
             Command::DeleteRecords { partition_id, upto } => self.delete_records(*partition_id, *upto),
             Command::DeleteTopic { name, id } => self.delete_topic(name, *id),
             Command::BeginSeal { segments, recoverers } => {

@@ -95,6 +95,7 @@ impl State {
         };
         self.generations.insert(node_id, info.generation);
         self.nodes = [(node_id, info)].collect_ordered();
+        self.throttles.nodes.retain(|id, _| *id == node_id);
         self.leaving.clear();
         self.declared_dead.clear();
         self.leave_bucket();

@@ -15,7 +15,8 @@ fn calls() {
         include_str!("level2/calls.json"),
         include_str!("level3/lag_calls.json"),
         include_str!("level3/brief_report.json"),
-        include_str!("level4/next_intact.json")
+        include_str!("level4/next_intact.json"),
+        include_str!("level5/throttled_read.json")
     ));
 }
 
@@ -27,7 +28,8 @@ fn call_replies() {
         include_str!("level3/lag_replies.json"),
         include_str!("level3/index_limits.json"),
         include_str!("level4/holes.json"),
-        include_str!("level4/next_intact_replies.json")
+        include_str!("level4/next_intact_replies.json"),
+        include_str!("level5/throttled_read_replies.json")
     ));
 }
 

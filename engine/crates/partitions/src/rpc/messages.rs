@@ -37,6 +37,9 @@ pub enum ReplicaRequest {
         /// Soft limit on the size of the response.
         max_bytes: usize,
     },
+    /// Like `Read`, but subject to the node's [replication throttle](crate::throttle). Only repair and balancing send
+    /// it, so that a throttle never delays a recovery.
+    ThrottledRead { spec: Spec, from: u64, max_bytes: usize },
     /// Stores the attached batches. `spec` carries the recovery's epoch.
     #[serde(rename = "Copy")]
     WriteBatches { spec: Spec },
@@ -193,6 +196,8 @@ pub enum ReplicaResponse {
         /// Index after the last record.
         end_index: u64,
     },
+    /// The node has used up its rate, so the caller must repeat [`ReplicaRequest::ThrottledRead`] later or elsewhere.
+    Throttled,
     /// The replica's state after a write, stored with the segment's durability.
     Stored {
         /// The replica's local end.

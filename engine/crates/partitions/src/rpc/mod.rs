@@ -138,6 +138,11 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             let is_done = log.balance.request(handovers).await;
             return if is_done { (ReplicaResponse::Pong, Bytes::new()) } else { failed("cannot roll over now") };
         }
+        ReplicaRequest::ThrottledRead { .. }
+            if !log.send_throttle.admits(log.throttle_rates().send_bytes_per_second) =>
+        {
+            return (ReplicaResponse::Throttled, Bytes::new());
+        }
         // Try to catch up with the metadata first. `fence` needs current metadata in order to withdraw the entries of
         // the segments' successors. The fence itself is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
@@ -170,6 +175,11 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             .map(|answers| (ReplicaResponse::Fenced(answers), Bytes::new()))
             .map_err(BatchError::from),
         ReplicaRequest::Read { spec, from, max_bytes } => read(&log, spec, from, max_bytes).map_err(BatchError::from),
+        ReplicaRequest::ThrottledRead { spec, from, max_bytes } => {
+            let (response, bytes) = read(&log, spec, from, max_bytes)?;
+            log.send_throttle.charge(bytes.len());
+            Ok((response, bytes))
+        }
         ReplicaRequest::WriteBatches { spec } => write_batches(&log, spec, &batches).map(|reply| (reply, Bytes::new())),
         ReplicaRequest::WriteOutput { spec, .. } => {
             compaction::write(&log, spec.into(), &batches).map(|reply| (reply, Bytes::new()))

@@ -197,7 +197,7 @@ fn configs() -> Vec<Row> {
         Row::kafka(&[(DescribeConfigs, T)], move |_| describe(TOPIC, "t")),
         Row::kafka(&[(DescribeConfigs, Cluster)], move |_| describe(BROKER, "1")),
         Row::kafka(&[(AlterConfigs, T)], move |_| alter(TOPIC, "t")),
-        Row::kafka(&[(AlterConfigs, Cluster)], move |_| alter(BROKER, "1")).fails_with("42"),
+        Row::kafka(&[(AlterConfigs, Cluster)], move |_| alter(BROKER, "1")),
         Row::kafka(&[(AlterConfigs, T)], |_| alter_request("t", "retention.ms", Some("-1"))),
         Row::kafka(&[(AlterConfigs, Cluster)], |_| {
             let resource =

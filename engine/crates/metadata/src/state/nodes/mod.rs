@@ -136,6 +136,7 @@ impl State {
             return Outcome::Stale;
         }
         self.nodes.remove(&node_id);
+        self.throttles.nodes.remove(&node_id);
         self.partitions.record_change_of_all();
         self.finalize_security();
         self.settle_defaults();

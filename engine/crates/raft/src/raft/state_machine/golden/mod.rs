@@ -22,6 +22,7 @@ fn commands() {
         include_str!("level3/defaults_commands.json"),
         include_str!("level3/offload_commands.json"),
         include_str!("level4/commands.json"),
+        include_str!("level5/throttle_commands.json"),
     ));
 }
 
@@ -94,6 +95,11 @@ fn user_with_a_superseded_credential() {
 fn topic_defaults_in_a_snapshot() {
     // The fixture of the commands has all variants of the enums in a topic's config.
     golden::check_except::<State>(include_str!("level3/defaults_state.json"), &["balance", "synced", "all"]);
+}
+
+#[test]
+fn throttles_in_a_snapshot() {
+    golden::check::<State>(include_str!("level5/throttles_state.json"));
 }
 
 #[test]
