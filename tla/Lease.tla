@@ -207,12 +207,12 @@ Round(n, b) ==
   /\ msg' = [msg EXCEPT ![b][n].st = "confirmed"]
   /\ UNCHANGED <<log, app, term, lead, ready, last, pend, wait, lease, op, badAck, reassigns, restarts, calm>>
 
-\* n sends the grant, possibly long after the round and after it was deposed. The grant names the last entry in n's log,
-\* committed or not.
-LastIndex(n) == last[n] + (IF pend[n] # None THEN 1 ELSE 0)
+\* n sends the grant, possibly long after the round and after it was deposed. The grant names the last committed entry
+\* in n's log, or a pending one that takes the segment from b. It need not wait for any other pending entry.
+GrantIndex(n, b) == last[n] + (IF pend[n] = Other(b) THEN 1 ELSE 0)
 Grant(n, b) ==
   /\ lead[n] /\ msg[b][n].st = "confirmed"
-  /\ msg' = [msg EXCEPT ![b][n].st = "granted", ![b][n].idx = LastIndex(n)]
+  /\ msg' = [msg EXCEPT ![b][n].st = "granted", ![b][n].idx = GrantIndex(n, b)]
   /\ wait' = [wait EXCEPT ![n][b] = Wait]
   /\ UNCHANGED <<log, app, term, lead, ready, last, pend, lease, op, badAck, reassigns, restarts, calm>>
 

@@ -1,4 +1,4 @@
-"""Breaks one node of a cluster permanently, and measures how long the clients pause.
+"""Breaks one node of a cluster permanently, or slows most of its disks, and measures how long the clients pause.
 
 docs/partial-failures.md has the method and the table. The exit code is 1 if Walrus breaks a rule in some case, and
 otherwise 2 if one of its cases has no result. Kafka's results do not affect it.
@@ -22,10 +22,12 @@ from tests.partial_failures.faults import FAULTS
 from tests.partial_failures.results import Result
 from tests.partial_failures.roles import PARTITION_LEADER, RAFT_LEADER, ROLES
 from tests.partial_failures.sandbox import ISOLATED
+from tests.partial_failures.slow_majority import SLOW_CASES, SLOW_MAJORITY
 from tests.support import option_parser, run_main
 
 # The roles that matter most come first, in case the run is interrupted.
 CASES = [f"{role}: {fault}" for role in dict.fromkeys([RAFT_LEADER, PARTITION_LEADER, *ROLES]) for fault in FAULTS]
+CASES += [f"{SLOW_MAJORITY}: {name}" for name in SLOW_CASES]
 QUICK = "Raft leader: dropping inbound|another voter: refusing inbound|partition's leader: dead|coordinator: paused"
 # Every wait within a case is shorter than this, so only a worker that hangs is killed.
 CASE_TIMEOUT_S = 600
@@ -75,6 +77,10 @@ def run_system(options: argparse.Namespace, system: str, names: list[str], jobs:
         worker = None
         while name := take():
             started = time.monotonic()
+            # The first case of a cluster decides whether its fsyncs can be delayed.
+            if worker and name.startswith(SLOW_MAJORITY):
+                worker.close()
+                worker = None
             worker = worker or Worker(options, system, name)
             result = worker.run(name)
             remarks = result.failures() if system == "walrus" else result.violations

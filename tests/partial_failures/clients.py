@@ -19,15 +19,17 @@ from tests.partial_failures.roles import Plan
 from tests.partial_failures.systems import addresses, rack_of
 
 PRODUCER, TRANSACTIONS, GROUP, RACK = "producer", "transactions", "group", "rack consumer"
+# What a producer logs when it loses a connection.
+CLOSED = "lost a connection"
 RECORD_BYTES = 2000
 # Every 100 ms, which makes 40 kB/s per partition.
 RECORDS_PER_ROUND = 2
 
 # With the defaults, a client would wait a minute for a silent broker, and the table would measure that.
-COMMON = {"socket.timeout.ms": 3000, "socket.connection.setup.timeout.ms": 3000, "api.version.request.timeout.ms": 3000,
+COMMON = {"socket.connection.setup.timeout.ms": 3000, "api.version.request.timeout.ms": 3000,
           "topic.metadata.refresh.interval.ms": 1000, "metadata.max.age.ms": 900_000, "retry.backoff.ms": 100,
           "retry.backoff.max.ms": 300, "reconnect.backoff.ms": 100, "reconnect.backoff.max.ms": 500}
-PRODUCING = {"enable.idempotence": True, "acks": "all", "request.timeout.ms": 3000}
+PRODUCING = {"enable.idempotence": True, "acks": "all"}
 CONSUMING = {"enable.auto.commit": False, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 200,
              "fetch.error.backoff.ms": 200, "heartbeat.interval.ms": 1000, "coordinator.query.interval.ms": 1000}
 
@@ -53,7 +55,9 @@ def log(client: str, error) -> None:
 
 
 def settings(plan: Plan, client: str, own: dict) -> dict:
-    return {"bootstrap.servers": addresses(plan.healthy), "client.id": client.replace(" ", "-"), **COMMON, **own}
+    timeouts = ["socket.timeout.ms"] + (["request.timeout.ms"] if client in (PRODUCER, TRANSACTIONS) else [])
+    return {"bootstrap.servers": addresses(plan.healthy), "client.id": client.replace(" ", "-"), **COMMON,
+            **dict.fromkeys(timeouts, plan.request_timeout_ms), **own}
 
 
 def new_value() -> bytes:
@@ -67,7 +71,15 @@ def produce(plan: Plan, partition: int) -> None:
         else:
             report(PRODUCER, partition, message.key().decode())
 
-    producer = Producer(settings(plan, PRODUCER, PRODUCING))
+    def count_disconnects(statistics: str) -> None:
+        nonlocal disconnects
+        total = sum(it["disconnects"] for it in json.loads(statistics)["brokers"].values() if it["nodeid"] >= 0)
+        for _ in range(total - disconnects):
+            log(PRODUCER, CLOSED)
+        disconnects = total
+
+    disconnects = 0
+    producer = Producer(settings(plan, PRODUCER, PRODUCING | {"statistics.interval.ms": 500, "stats_cb": count_disconnects}))
     for round_number in count():
         for index in range(RECORDS_PER_ROUND):
             producer.produce(plan.topic, new_value(), f"p{partition}-{round_number}-{index}", partition, on_delivery=delivered)

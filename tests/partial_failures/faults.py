@@ -145,9 +145,17 @@ def narrow_link(_: System, plan: Plan):
         raise CannotTell("the narrow link has delayed no packet")
 
 
+# The problems of `cluster status` that name each cause.
+PROCESS = frozenset({"node_down"})
+DISK = frozenset({"disk_slow"})
+LINK = frozenset({"node_excluded"})
+
+
 @dataclass(frozen=True)
 class Fault:
     inject: Callable
+    # The status must name one of these causes, and no other. A node that cannot call the Raft leader looks dead.
+    causes: frozenset[str]
     # If false, the node may go on serving, so `cluster status` need not name it.
     stops_node: bool = True
     # If true, clients fall behind gradually, so it takes longer to see how far.
@@ -155,16 +163,16 @@ class Fault:
 
 
 FAULTS = {
-    "dead": Fault(dead),
-    "paused": Fault(paused),
-    "restart loop": Fault(restart_loop, stops_node=False),
-    "slow disk": Fault(slow_disk, stops_node=False),
-    "hanging disk": Fault(hanging_disk),
-    "refusing inbound": Fault(partial(no_new_connections, "input", REFUSE)),
-    "dropping inbound": Fault(partial(no_new_connections, "input", DROP)),
-    "refusing outbound": Fault(partial(no_new_connections, "output", REFUSE)),
-    "dropping outbound": Fault(partial(no_new_connections, "output", DROP)),
-    "only one peer": Fault(one_peer),
-    "only small packets": Fault(small_packets),
-    "narrow link": Fault(narrow_link, stops_node=False, is_gradual=True),
+    "dead": Fault(dead, PROCESS),
+    "paused": Fault(paused, PROCESS),
+    "restart loop": Fault(restart_loop, PROCESS, stops_node=False),
+    "slow disk": Fault(slow_disk, DISK, stops_node=False),
+    "hanging disk": Fault(hanging_disk, DISK),
+    "refusing inbound": Fault(partial(no_new_connections, "input", REFUSE), LINK),
+    "dropping inbound": Fault(partial(no_new_connections, "input", DROP), LINK),
+    "refusing outbound": Fault(partial(no_new_connections, "output", REFUSE), LINK | PROCESS),
+    "dropping outbound": Fault(partial(no_new_connections, "output", DROP), LINK | PROCESS),
+    "only one peer": Fault(one_peer, LINK | PROCESS),
+    "only small packets": Fault(small_packets, LINK | PROCESS),
+    "narrow link": Fault(narrow_link, LINK | PROCESS, stops_node=False, is_gradual=True),
 }

@@ -24,6 +24,8 @@ class Plan:
     transaction_partitions: list[int]
     group: str
     transactional_id: str
+    # With the default, a client would wait a minute for a silent broker, and the table would measure that.
+    request_timeout_ms: int = 3000
 
 
 def make_plan(system: System, role: str, prefix: str) -> Plan:

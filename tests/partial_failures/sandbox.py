@@ -56,7 +56,7 @@ def bridge_port(node: int) -> str:
 class Sandbox:
     """The network and the disks of one cluster. `root` is deleted when this process exits."""
 
-    def __init__(self, root: Path):
+    def __init__(self, root: Path, can_delay_fsyncs: bool):
         assert os.getpgrp() == os.getpid(), "the janitor kills this process group"
         self.root = root
         self._janitor = subprocess.Popen(["sh", "-c", JANITOR, str(os.getpid()), root], stdin=subprocess.PIPE,
@@ -69,6 +69,20 @@ class Sandbox:
         for node in NODES:
             self._connect(node)
             self._mount(node)
+        self._slow_fsync = root / "slow_fsync" if can_delay_fsyncs else None
+        if self._slow_fsync:
+            run("cc", "-O1", "-pthread", "-o", self._slow_fsync, Path(__file__).with_name("slow_fsync.c"))
+
+    def launcher(self, node: int) -> list[str]:
+        """Returns the prefix of the command that starts the broker of `node`."""
+        return inside(node) + ([str(self._slow_fsync), str(self.root / f"delay{node}")] if self._slow_fsync else [])
+
+    def delay_fsyncs(self, nodes: list[int], seconds: float) -> None:
+        for node in nodes:
+            (self.root / f"delay{node}").write_text(str(round(seconds * 1000)))
+
+    def delayed_fsyncs(self, node: int) -> int:
+        return (self.root / f"delay{node}.delayed").stat().st_size
 
     def disk(self, node: int) -> Path:
         return self.root / f"disk{node}"

@@ -14,7 +14,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from scripts.local_cluster import Cluster, Node
 from tests.partial_failures.sandbox import (ADMIN_PORT, CLIENT_PORT, NODES, RAFT_PORT, REPLICATION_PORT, Sandbox, host,
-                                            inside, run, wait_for)
+                                            run, wait_for)
 from tests.support import is_listening
 
 FOUNDERS = NODES[:3]
@@ -126,7 +126,7 @@ class SandboxedCluster(Cluster):
         return [*super().flags(node), "--rack", rack_of(node.number), "--insecure"]
 
     def launcher(self, node: Node) -> list[str]:
-        return inside(node.number)
+        return self.system.sandbox.launcher(node.number)
 
 
 class Walrus(System):
@@ -169,7 +169,7 @@ class Kafka(System):
 
     def launch(self, node: int) -> None:
         with open(self.logs / f"node{node}.log", "ab") as log:
-            command = [*inside(node), *self._java(), "kafka.Kafka", self._settings(node)]
+            command = [*self.sandbox.launcher(node), *self._java(), "kafka.Kafka", self._settings(node)]
             self.processes[node] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def start(self) -> None:

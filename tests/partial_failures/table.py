@@ -6,6 +6,7 @@ from tests.partial_failures.faults import FAULTS
 from tests.partial_failures.load import Pause
 from tests.partial_failures.results import Result
 from tests.partial_failures.roles import ROLES
+from tests.partial_failures.slow_majority import SLOW_CASES, SLOW_MAJORITY
 
 MARKER = "<!-- `make check SUITE=partial-failures UPDATE_DOCS=1` writes the rest of this page. -->"
 COLUMNS = ["Fault", "Walrus", "Kafka", "Rack consumer, Walrus", "Rack consumer, Kafka"]
@@ -51,9 +52,9 @@ def write(page: Path, walrus: dict[str, Result], kafka: dict[str, Result]) -> No
     text, _, tables = page.read_text().partition(MARKER)
     published = published_rows(tables)
     lines = [text + MARKER]
-    for role in ROLES:
+    for role, faults in (dict.fromkeys(ROLES, FAULTS) | {SLOW_MAJORITY: SLOW_CASES}).items():
         lines += ["", heading(role), "", f"| {' | '.join(COLUMNS)} |", "|---" * len(COLUMNS) + "|"]
-        for fault in FAULTS:
+        for fault in faults:
             row = published.get((heading(role), fault), ["not run"] * 4)
             for column, results in enumerate([walrus, kafka]):
                 if result := results.get(f"{role}: {fault}"):

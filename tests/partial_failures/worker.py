@@ -12,6 +12,7 @@ import traceback
 from dataclasses import asdict
 from pathlib import Path
 
+from tests.partial_failures import slow_majority
 from tests.partial_failures.blame import wrong_blame
 from tests.partial_failures.clients import RACK
 from tests.partial_failures.faults import FAULTS, Fault
@@ -19,6 +20,7 @@ from tests.partial_failures.load import Load, Pause
 from tests.partial_failures.results import PAUSE_LIMIT_S, RACK_LIMIT_S, Result
 from tests.partial_failures.roles import make_plan
 from tests.partial_failures.sandbox import CannotTell, Sandbox, wait_for
+from tests.partial_failures.slow_majority import SLOW_MAJORITY
 from tests.partial_failures.systems import SYSTEMS, System, Walrus
 
 OBSERVE_S, OBSERVE_GRADUAL_S = 25, 40
@@ -46,6 +48,8 @@ def observe(system: System, load: Load, fault: Fault, began: float) -> list[Paus
 
 def run_case(system: System, name: str, prefix: str) -> Result:
     role, fault_name = name.split(": ")
+    if role == SLOW_MAJORITY:
+        return slow_majority.run_case(system, fault_name, prefix)
     fault = FAULTS[fault_name]
     system.settle()
     plan = make_plan(system, role, prefix)
@@ -59,7 +63,7 @@ def run_case(system: System, name: str, prefix: str) -> Result:
             pauses = observe(system, load, fault, began)
             violations = [f"healthy node {node} has exited" for node in system.exited() if node != plan.faulty]
             if isinstance(system, Walrus):
-                violations += wrong_blame(system, plan, fault.stops_node)
+                violations += wrong_blame(system, plan, fault)
     # A node may have stopped itself because of the fault.
     for node in system.exited():
         system.launch(node)
@@ -75,7 +79,8 @@ def main() -> None:
     for number, line in enumerate(sys.stdin):
         try:
             if system is None:
-                system = SYSTEMS[system_name](Path(program), Sandbox(Path(scratch)), Path(logs))
+                sandbox = Sandbox(Path(scratch), can_delay_fsyncs=line.startswith(SLOW_MAJORITY))
+                system = SYSTEMS[system_name](Path(program), sandbox, Path(logs))
                 system.start()
             result = run_case(system, line.strip(), f"case{number}")
         except Exception as error:

@@ -22,6 +22,9 @@ const TOPICS_MAX: u64 = 3;
 /// The million seeds from this one on run the liveness mode.
 pub const FIRST_LIVENESS_SEED: u64 = 1_000_000;
 
+/// The ranges of an fsync's duration, in milliseconds, in the runs with a slow majority.
+const SLOW_FSYNC_MS: [(u64, u64); 3] = [(300, 1500), (1500, 4000), (4000, 10_000)];
+
 /// The node that gets a permanent fault. Every node coordinates some groups and transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
@@ -36,6 +39,8 @@ pub enum Role {
 pub struct Liveness {
     /// One for each faulty node.
     pub faults: Vec<(Role, Kind)>,
+    /// Instead of those faults, the disks of a majority or of all nodes take up to this many milliseconds per fsync.
+    pub slow_fsync_ms: Option<u64>,
     /// They begin at the moment at which random faults of all nodes end.
     pub follows_faults: bool,
     /// For the details of the faults.
@@ -108,14 +113,15 @@ impl Plan {
 
     /// Returns the replication factor of the topics, which leaves a write quorum despite the permanent faults.
     pub fn replicas(&self) -> u32 {
-        self.liveness.as_ref().map_or(3, |liveness| 2 * liveness.faults.len() as u32 + 1)
+        self.liveness.as_ref().map_or(3, |liveness| 2 * liveness.faults.len().max(1) as u32 + 1)
     }
 
     /// Returns what distinguishes the run, for its result line.
     pub fn describe(&self) -> String {
         let faults = self.liveness.iter().map(|liveness| {
             let after = if liveness.follows_faults { " after random faults" } else { "" };
-            format!(", {} nodes, {:?}{after}", self.first_nodes, liveness.faults)
+            let slow = liveness.slow_fsync_ms.map(|ms| format!("fsyncs of {ms} ms"));
+            format!(", {} nodes, {}{after}", self.first_nodes, slow.unwrap_or_else(|| format!("{:?}", liveness.faults)))
         });
         format!("{:?}{}", self.features, faults.collect::<String>())
     }
@@ -128,14 +134,18 @@ impl Plan {
         }
     }
 
-    /// Each 36 consecutive seeds give every kind of fault to three, five and seven nodes.
+    /// Each 45 consecutive seeds give every kind of fault, and every range of slow fsyncs, to three, five and seven nodes.
     fn draw_liveness(number: u64, features: Features, rng: &mut Rng) -> Self {
         // These come with faults of their own, after which the other nodes would not be a majority that can serve.
         let features = features.without([Feature::Repair, Feature::Decommission, Feature::Tiering]);
-        let first_nodes = [FOUNDERS, 5, LARGE_NODES][(number / KINDS.len() as u64 % 3) as usize];
+        let cases = KINDS.len() + SLOW_FSYNC_MS.len();
+        let case = number as usize % cases;
+        let first_nodes = [FOUNDERS, 5, LARGE_NODES][number as usize / cases % 3];
         let roles = [Role::RaftLeader, Role::PartitionLeader, Role::RaftLeader, Role::Voter, Role::Learner];
-        let mut faults = vec![(roles[rng.below(5) as usize], KINDS[number as usize % KINDS.len()])];
-        if first_nodes > FOUNDERS && rng.below(2) == 0 {
+        let mut faults = Vec::from_iter(KINDS.get(case).map(|kind| (roles[rng.below(5) as usize], *kind)));
+        let slow_range = case.checked_sub(KINDS.len()).map(|index| SLOW_FSYNC_MS[index]);
+        let slow_fsync_ms = slow_range.map(|(from, to)| from + rng.below(to - from));
+        if !faults.is_empty() && first_nodes > FOUNDERS && rng.below(2) == 0 {
             faults.push((roles[rng.below(5) as usize], KINDS[rng.below(KINDS.len() as u64) as usize]));
         }
         Plan {
@@ -150,7 +160,12 @@ impl Plan {
             has_idle_topic: false,
             away: None,
             lasting_fault: None,
-            liveness: Some(Liveness { faults, follows_faults: rng.below(3) == 0, seed: rng.below(u64::MAX) }),
+            liveness: Some(Liveness {
+                faults,
+                slow_fsync_ms,
+                follows_faults: rng.below(3) == 0,
+                seed: rng.below(u64::MAX),
+            }),
             ..Plan::draw_with(number, features, rng)
         }
     }
@@ -224,6 +239,9 @@ impl Plan {
     /// search down. Also leaves out the runs whose faults or checks are unlikely to reveal the bug.
     pub fn suits(&self, bug: Bug) -> bool {
         if let Some(liveness) = &self.liveness {
+            if bug == Bug::SlowMajorityGivesUp {
+                return liveness.slow_fsync_ms >= Some(1500);
+            }
             let is_half_broken =
                 |kind: &Kind| matches!(kind, Kind::Inbound(_) | Kind::Outbound(_) | Kind::SmallPackets);
             return liveness.faults.iter().any(|(role, kind)| {

@@ -13,7 +13,7 @@ use crate::plan::{FIRST_LIVENESS_SEED, Plan};
 /// Number of seeds in a plain `cargo test`.
 const TEST_SEEDS: u64 = 30;
 /// The same for the liveness mode: each kind of fault once, with three nodes.
-const LIVENESS_TEST_SEEDS: u64 = 12;
+const LIVENESS_TEST_SEEDS: u64 = 15;
 /// Every injected bug must be found within this many seeds that suit it. Most are found within the first twenty.
 const BUG_SEEDS: u64 = 1000;
 /// A search for an injected bug reports its progress after this many seeds.
@@ -90,7 +90,8 @@ pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
 /// Runs up to `count` of the seeds that suit an injected bug, until one detects it. Returns false if none does.
 pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
     let (_, injected) = injected_bugs::ALL.iter().find(|(name, _)| *name == bug).expect("the name was checked");
-    let needs_permanent_fault = matches!(injected, Bug::ExcludedLeaderFollowed | Bug::ExcludedNodeLeased);
+    let needs_permanent_fault =
+        matches!(injected, Bug::ExcludedLeaderFollowed | Bug::ExcludedNodeLeased | Bug::SlowMajorityGivesUp);
     let first = if needs_permanent_fault { first.max(FIRST_LIVENESS_SEED) } else { first };
     let seeds: Vec<u64> =
         (first..=u64::MAX).filter(|seed| Plan::of_seed(*seed).suits(*injected)).take(count as usize).collect();

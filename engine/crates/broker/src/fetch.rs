@@ -51,7 +51,7 @@ impl Broker {
         let is_forwarded = request.reader == Reader::Forwarded;
         let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.context.config.max_fetch_wait_ms));
         let deadline = Instant::now() + wait;
-        let leader_deadline = deadline + self.context.config.request_timeout();
+        let leader_deadline = deadline + self.context.request_timeout();
         loop {
             let observed = partition.route_and_last();
             match self.log.read(partition, request).await.map(|read| read.records) {

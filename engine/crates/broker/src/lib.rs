@@ -276,7 +276,7 @@ impl Broker {
 
     /// Returns the leader deadline of a request that starts now.
     fn default_deadline(&self) -> Instant {
-        Instant::now() + self.context.config.request_timeout()
+        Instant::now() + self.context.request_timeout()
     }
 
     /// Handles a request on the partition's leader, which may be this node. Waits until the deadline if there is none.
@@ -291,7 +291,7 @@ impl Broker {
         // timeout. Allow for both. If this node gave up earlier, the cursor could advance past a record that the client
         // never receives.
         let wait = match request {
-            BrokerRequest::Next { .. } => 2 * self.context.config.request_timeout(),
+            BrokerRequest::Next { .. } => 2 * self.context.request_timeout(),
             _ => Duration::ZERO,
         };
         loop {

@@ -314,7 +314,7 @@ pub(crate) async fn wait_until_in_effect(broker: &Arc<Broker>, topic: Option<&st
             None => state.partitions.values().filter_map(leader).collect_ordered(),
         }
     };
-    let deadline = Instant::now() + broker.context.config.request_timeout();
+    let deadline = Instant::now() + broker.context.request_timeout();
     let unreachable = broker.context.metadata.unreachable_nodes();
     let mut nodes = broker.context.metadata.view(leaders);
     broker.context.metadata.view(|state| nodes.extend(state.nodes.keys().filter(|id| !unreachable.contains(*id))));

@@ -104,6 +104,8 @@ pub enum Bug {
     FailureNotReported,
     /// The problem of a failing request stays after the request works again.
     FailureNeverEnds,
+    /// A node with a slow disk gives up, although the other disks are just as slow.
+    SlowMajorityGivesUp,
     /// A half-broken node keeps its lease.
     ExcludedNodeLeased,
     /// The voters go on following a half-broken Raft leader.
@@ -114,6 +116,7 @@ pub enum Bug {
 pub const ALL: &[(&str, Bug)] = &[
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
+    ("slow-majority-gives-up", Bug::SlowMajorityGivesUp),
     ("excluded-node-leased", Bug::ExcludedNodeLeased),
     ("excluded-leader-followed", Bug::ExcludedLeaderFollowed),
     ("crash-forgotten", Bug::CrashForgotten),

@@ -8,7 +8,7 @@
 //! | Level | Release | Adds |
 //! |---|---|---|
 //! | 4 | 0.4.0 | Everything else. It is the lowest level at which this release runs |
-//! | 5 | Unreleased | [`Level::REPLICATION_THROTTLES`], [`Level::LAG_REPORTS`] |
+//! | 5 | Unreleased | [`Level::REPLICATION_THROTTLES`], [`Level::DELAY_REPORTS`] |
 //!
 //! Levels 1 to 3 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
 //!
@@ -38,7 +38,7 @@ impl Level {
     /// The metadata stores Kafka's replication throttles, and a node may refuse a read that exceeds its throttle.
     pub const REPLICATION_THROTTLES: Level = Level(5);
     /// Nodes tell each other how slow they are, and a lease grant names the links that fail.
-    pub const LAG_REPORTS: Level = Level(5);
+    pub const DELAY_REPORTS: Level = Level(5);
 }
 
 impl Default for Level {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::num::ParseIntError;
 use std::ops::{Add, AddAssign, Sub};
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -385,4 +386,21 @@ pub struct DiskUsage {
     pub stored_bytes: u64,
     pub incoming_segments: u64,
     pub incoming_bytes: u64,
+}
+
+/// How slow a node is at the moment.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Delays {
+    /// How long a write waits for the disk, in milliseconds.
+    pub disk_ms: u32,
+    /// How long a task has waited for a request thread, in milliseconds.
+    pub threads_ms: u32,
+}
+
+impl Delays {
+    /// Returns the longer of the two.
+    pub fn longest(self) -> Duration {
+        Duration::from_millis(self.disk_ms.max(self.threads_ms).into())
+    }
 }

@@ -62,4 +62,10 @@ impl Context {
     pub fn scaled(&self, timeout: Duration) -> Duration {
         self.peers.backoff().scale(timeout)
     }
+
+    /// Returns how long a request may wait for a leader or for its commit: `--request-timeout-ms`, multiplied by the
+    /// backoff factor. With a fixed limit, no synced write could succeed once an fsync takes longer.
+    pub fn request_timeout(&self) -> Duration {
+        self.config.request_timeout() * self.peers.backoff().factor()
+    }
 }

@@ -56,7 +56,7 @@ async fn find_all<'a>(
 ) -> Vec<ListOffsetsTopicResponse<'a>> {
     let RequestContext { broker, session, version, .. } = context;
     // All partitions share one deadline, because the client has a timeout for the whole request.
-    let timeout = broker.context.config.request_timeout();
+    let timeout = broker.context.request_timeout();
     let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
     let mut lookup = Lookup::default();
     let mut wanted = Vec::new();

@@ -95,7 +95,7 @@ pub(crate) async fn append(
     }
     let topic =
         request.topic.topic(session, Operation::Write).and_then(|_| request.topic.topic(session, Operation::Alter));
-    let timeout = broker.context.config.request_timeout();
+    let timeout = broker.context.request_timeout();
     let mut appender = Appender {
         broker,
         source: request.source,

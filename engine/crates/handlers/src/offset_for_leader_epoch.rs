@@ -25,7 +25,7 @@ pub(crate) async fn offset_for_leader_epoch<'a>(
     request: OffsetForLeaderEpochRequest<'a>,
 ) -> OffsetForLeaderEpochResponse<'a> {
     let RequestContext { broker, session, .. } = context;
-    let timeout = broker.context.config.request_timeout();
+    let timeout = broker.context.request_timeout();
     let deadline = LeaderWait::new(timeout, request.topics.iter().map(|topic| topic.partitions.len()).sum());
     let mut lookup = Lookup::default();
     let mut topics = Vec::new();

@@ -7,9 +7,11 @@
 //! |---|---|
 //! | two long delays, or three elections, in close succession | the factor doubles, up to [`FACTOR_MAX`] |
 //! | for [`CALM`], nothing that would be a long delay at half the factor, and no election | the factor halves |
+//! | a majority of the voters reports slow disks or threads | the factor covers their delay for as long as it lasts |
 //!
-//! Only something that *completes* late counts as a delay. A crash or a network partition produces none, and only one
-//! or two elections, so it is detected with the configured timeouts. Safety never depends on the factor.
+//! The first two rows go by symptoms, and only something that *completes* late counts as a delay. A crash or a network
+//! partition produces none, no report, and only one or two elections, so it is detected with the configured timeouts.
+//! Safety never depends on the factor.
 //!
 //! The timeouts that are not settings suit the default lease of one second. A longer lease setting extends them in
 //! proportion, or the shortest of them would still decide how slow a node may be.
@@ -20,8 +22,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The largest factor.
+/// The largest factor that symptoms cause.
 pub const FACTOR_MAX: u32 = 16;
+/// The largest factor that a reported delay causes. With the default lease, it covers fsyncs of 16 s.
+const COVERING_FACTOR_MAX: u32 = 64;
+/// The delay that the built-in timeouts allow for at a factor of 1. The tightest of them, the drain before a rollover,
+/// gives two fsyncs half a second.
+const COVERED_DELAY: Duration = Duration::from_millis(250);
 /// Time without symptoms after which the factor halves.
 const CALM: Duration = Duration::from_secs(10);
 /// Symptoms that are further apart than this, times the factor, are unrelated.
@@ -36,8 +43,10 @@ const WEIGHT_LIMIT: u32 = 6;
 pub struct Backoff {
     /// The configured lease length.
     lease: Duration,
-    /// The binary logarithm of the factor. Changed only while `symptoms` is locked.
+    /// The binary logarithm of the factor that the symptoms call for. Changed only while `symptoms` is locked.
     doublings: AtomicU32,
+    /// The same for the delay that the majority reports.
+    covering_doublings: AtomicU32,
     symptoms: Mutex<Symptoms>,
 }
 
@@ -60,7 +69,28 @@ impl Backoff {
 
     /// Returns the current factor, which is 1 on a calm cluster.
     pub fn factor(&self) -> u32 {
+        self.symptoms_factor().max(1 << self.covering_doublings.load(Ordering::Relaxed))
+    }
+
+    /// Like [`Backoff::factor`], but ignores [`Backoff::cover`].
+    pub fn symptoms_factor(&self) -> u32 {
         1 << self.doublings.load(Ordering::Relaxed)
+    }
+
+    /// Keeps the factor high enough for a cluster in which each write takes `delay`, until the next call.
+    pub fn cover(&self, delay: Duration) {
+        let needed = delay.as_millis().div_ceil(self.for_lease(COVERED_DELAY).as_millis());
+        let doublings = needed.min(COVERING_FACTOR_MAX.into()).next_power_of_two().ilog2();
+        match (self.covering_doublings.swap(doublings, Ordering::Relaxed), doublings) {
+            (0, 1..) => tracing::warn!("a majority of the voters has slow disks or threads; extending the timeouts"),
+            (1.., 0) => tracing::info!("a majority of the voters is fast again"),
+            _ => {}
+        }
+    }
+
+    /// Like [`Backoff::scale`], but ignores [`Backoff::cover`].
+    pub fn scale_by_symptoms(&self, timeout: Duration) -> Duration {
+        self.for_lease(timeout) * self.symptoms_factor()
     }
 
     /// Extends a built-in `timeout` by the current factor and by the lease setting. For a timeout that is a setting
@@ -105,7 +135,7 @@ impl Backoff {
         symptoms.counted = symptoms.last;
         if symptoms.weight >= WEIGHT_LIMIT {
             symptoms.weight = 0;
-            if self.factor() < FACTOR_MAX {
+            if self.symptoms_factor() < FACTOR_MAX {
                 self.doublings.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(factor = self.factor(), "the cluster responds slowly; extending the timeouts");
             }
@@ -115,7 +145,7 @@ impl Backoff {
     /// Halves the factor if it has not been needed for a while. Call this periodically.
     pub fn relax(&self) {
         let mut symptoms = self.symptoms.lock();
-        if self.factor() > 1 && symptoms.needed.is_none_or(|needed| needed.elapsed() >= self.for_lease(CALM)) {
+        if self.symptoms_factor() > 1 && symptoms.needed.is_none_or(|needed| needed.elapsed() >= self.for_lease(CALM)) {
             (symptoms.weight, symptoms.needed) = (0, Some(Instant::now()));
             self.doublings.fetch_sub(1, Ordering::Relaxed);
             tracing::info!(factor = self.factor(), "the cluster responds faster again; shortening the timeouts");
@@ -184,5 +214,20 @@ mod tests {
             stall(&backoff, 1).await;
             assert_eq!(backoff.factor(), factor);
         }
+    }
+
+    #[test]
+    fn a_reported_delay_sets_the_factor_at_once_in_both_directions() {
+        let factors = |lease_s| {
+            let backoff = Backoff::new(Duration::from_secs(lease_s));
+            [250, 251, 1500, 600_000, 3000, 0].map(|ms| {
+                backoff.cover(Duration::from_millis(ms));
+                backoff.relax();
+                assert_eq!(backoff.scale_by_symptoms(Duration::from_secs(1)).as_secs(), lease_s);
+                backoff.factor()
+            })
+        };
+        assert_eq!(factors(1), [1, 2, 8, 64, 16, 1]);
+        assert_eq!(factors(5), [1, 1, 2, 64, 4, 1]);
     }
 }

@@ -38,6 +38,8 @@ use walrus_store::Health;
 
 use crate::controller::proposals::{self, Proposal, Proposals};
 use crate::controller::{failure_detector, membership, voters};
+use crate::delays::DelayTable;
+use crate::delays::disk_test::DiskTest;
 use crate::exclusion::{self, Links, probes};
 use crate::identity::{Identity, MISMATCH, Origin};
 use crate::lease::granter::{self, Granter};
@@ -285,7 +287,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     // Check the mode here. Raft has applied the committed entries of its log, so the state shows whether secure mode is
     // final, and no request has been served yet.
     raft_node.check_security_mode()?;
-    spawn_tasks(&raft_node, queue, incoming, configured);
+    spawn_tasks(&raft_node, queue, incoming, configured, DiskTest::new(setup.dir.join("disk-test")));
     Ok(Started { raft_node, listener, foreign, is_founder })
 }
 
@@ -387,6 +389,7 @@ async fn start_raft(
         granter: Granter::default(),
         liveness: Liveness::default(),
         links,
+        delays: DelayTable::default(),
         election,
         incoming_snapshot: IncomingSnapshot::default(),
         read_index: ReadIndex::new(),
@@ -424,6 +427,7 @@ fn spawn_tasks(
     queue: Queue,
     incoming: mpsc::Receiver<walrus_peer::control::Incoming>,
     join: Vec<String>,
+    disk_test: DiskTest,
 ) {
     tokio::spawn(granter::watch_leadership(Arc::clone(raft_node)));
     tokio::spawn(read_index::serve_rounds(Arc::clone(raft_node)));
@@ -434,7 +438,7 @@ fn spawn_tasks(
     tokio::spawn(Arc::clone(raft_node).serve(incoming));
     tokio::spawn(read_index::serve_catch_ups(Arc::clone(raft_node)));
     tokio::spawn(holder::run(Arc::clone(raft_node)));
-    tokio::spawn(self_check::watch_stalls(Arc::clone(raft_node)));
+    tokio::spawn(self_check::watch_stalls(Arc::clone(raft_node), disk_test));
     tokio::spawn(membership::register(Arc::clone(raft_node)));
     tokio::spawn(security::report(Arc::clone(raft_node)));
     tokio::spawn(voters::reconcile(Arc::clone(raft_node)));

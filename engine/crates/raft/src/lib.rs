@@ -29,6 +29,7 @@ use tokio::sync::{oneshot, watch};
 mod access;
 mod bootstrap;
 mod controller;
+mod delays;
 mod error;
 mod exclusion;
 mod identity;

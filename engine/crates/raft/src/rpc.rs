@@ -6,7 +6,7 @@ use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::Level;
-use walrus_common::types::NodeId;
+use walrus_common::types::{Delays, NodeId};
 use walrus_metadata::placement::PlacementError;
 use walrus_metadata::state::{Command, Incarnation, NodeInfo, Outcome};
 use walrus_peer::control::{CallError, Control};
@@ -53,6 +53,9 @@ pub(crate) enum Request {
     Probe(String),
     /// Tells a voter which nodes the sender cannot use. See [`crate::exclusion`].
     Links { failing: Vec<Incarnation> },
+    /// Says how slow the sender and the majority of the voters are, and asks how slow the recipient is. See
+    /// [`crate::delays`]. Needs [`Level::DELAY_REPORTS`].
+    Delays { own: Delays, majority_ms: u32 },
     /// Asks any member for the registered peer addresses of the other nodes.
     Addresses,
     /// Asks any member to admit a node with an empty directory. The member assigns the generation.
@@ -79,6 +82,7 @@ pub(crate) enum Reply {
     Links {
         is_excluded: bool,
     },
+    Delays(Delays),
     Addresses(Vec<String>),
     /// The request was malformed, misaddressed or timed out.
     Bad(String),
@@ -97,6 +101,9 @@ pub(crate) struct Grant {
     /// The running nodes that get no lease; see [`crate::exclusion`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) excluded: Vec<NodeId>,
+    /// The failing links of those nodes, each with the excluded end first. Needs [`Level::DELAY_REPORTS`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) failing_links: Vec<(NodeId, NodeId)>,
 }
 
 /// The reply to a successful join.

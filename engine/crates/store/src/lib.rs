@@ -59,7 +59,7 @@ use self::buffer::pool::Pool;
 pub use self::disk::health::Health;
 pub use self::disk::lent_batches::LentBatch;
 use self::disk::segment_files::Files;
-pub use self::disk::stall_detector::StallDetector;
+pub use self::disk::stall_detector::{STALL_TIMEOUT, StallDetector};
 pub use self::error::StoreError;
 use self::flush::background::Background;
 pub use self::flush::throttle::Role;

@@ -78,7 +78,7 @@ fn a_write_that_hangs_on_a_single_node_is_a_problem() {
     let stall = DiskStall::start(machine.disk()).expect("the disk stalls");
     let mut writer = RawClient::connect(cluster.node(1).client_address().parse().expect("an address"));
     writer.send("PUT t hanging");
-    assert_eq!(wait_for_verdict(cluster.node(1), 5, &["writes_failing"])[0]["topic"], "t");
+    assert_eq!(wait_for_verdict(cluster.node(1), 5, &["writes_failing", "disk_slow"])[0]["topic"], "t");
     drop(stall);
     wait_until_healthy(cluster.node(1));
     cluster.node_mut(1).kill();

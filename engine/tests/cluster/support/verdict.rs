@@ -30,6 +30,15 @@ pub fn metric(node: &Node, start: &str) -> f64 {
     series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
 }
 
+/// Removes the text of a slow disk, which names a wait that grows from one request to the next.
+fn without_wait(problem: &Value) -> Value {
+    let mut problem = problem.clone();
+    if problem["kind"] == "disk_slow" {
+        problem["text"].take();
+    }
+    problem
+}
+
 /// Waits until the CLI and the console of `node` list the same problems, whose kinds are `kinds`, and the CLI exits
 /// with `code`. Returns the problems.
 #[track_caller]
@@ -43,7 +52,8 @@ pub fn wait_for_verdict(node: &Node, code: i32, kinds: &[&str]) -> Vec<Value> {
         let problems: Vec<Value> = details.filter(|problem| problem["severity"] != "note").cloned().collect();
         let mut found: Vec<&str> = problems.iter().filter_map(|problem| problem["kind"].as_str()).collect();
         found.dedup();
-        let is_same = console["problems"].as_array() == Some(&problems) && console["health"] == status["health"];
+        let is_same = console["problems"].as_array()?.iter().map(without_wait).eq(problems.iter().map(without_wait))
+            && console["health"] == status["health"];
         (is_same && found == kinds && output.status.code() == Some(code)).then_some(problems)
     });
     agreed.unwrap_or_else(|| panic!("expected {kinds:?} and the exit code {code}, but found {last}"))

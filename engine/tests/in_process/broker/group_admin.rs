@@ -54,7 +54,7 @@ fn leaderless_partitions_do_not_delay_reads_from_the_others() {
     (0..6).for_each(|partition| client.put(&format!("t/{partition}"), b"x").expect("is stored"));
     drop(nodes.pop());
     let began = Instant::now();
-    let (mut read, timeout) = (0, nodes[0].context().config.request_timeout());
+    let (mut read, timeout) = (0, nodes[0].context().request_timeout());
     while client.get("t", Some("g")).is_ok_and(|record| record.is_some()) {
         read += 1;
         assert!(began.elapsed() < timeout, "{read} records");

@@ -101,6 +101,11 @@ pub struct Faults {
 }
 
 impl Faults {
+    /// Returns the number of random faults that are active.
+    pub fn active(&self) -> usize {
+        self.ongoing.len()
+    }
+
     /// Creates the schedule. `hosts` includes those that have not started yet and may join later.
     pub fn new(mut rng: Rng, hosts: Vec<Rc<Host>>, limits: FaultLimits, fragile: NodeId) -> Self {
         let ongoing_max = 2 + rng.below(3) as usize;

@@ -53,6 +53,12 @@ impl Run {
         }
 
         let mut rng = Rng::new(plan.seed);
+        if let Some(fsync_ms) = plan.slow_fsync_ms {
+            self.watch_clients(&mut [], &changes, Duration::ZERO, PAUSE_MAX_AFTER_FAULTS)?;
+            let longest = self.check_slow_majority(fsync_ms, &mut rng)?;
+            self.watch_clients(&mut [], &changes, Duration::from_secs(1), PAUSE_MAX_AFTER_FAULTS)?;
+            return Ok(longest);
+        }
         let mut healthy = self.hosts.clone();
         let faulty: Vec<_> = plan.faults.iter().map(|(role, _)| take_victim(&mut healthy, *role, &mut rng)).collect();
         self.shared.avoided.replace(faulty.iter().map(|host| host.id.0).collect());

@@ -2,6 +2,7 @@
 
 mod liveness;
 mod panics;
+mod slow_majority;
 mod status;
 mod tiering;
 mod verdict;
@@ -416,16 +417,15 @@ impl Run {
         Err(vec![format!("S1: nodes {short:?} are in the replica set of {segment:?} but are incomplete")])
     }
 
-    /// Checks that a node with a stalled disk steps down as leader.
+    /// Checks that a node with a stalled disk steps down as leader if the others can take over.
     fn check_stalled_nodes_step_down(&mut self) -> Result<(), Vec<String>> {
         let now = self.sim.elapsed();
-        // Only the check of the status stalls every disk, after the clients have finished. If its one partition is
-        // between two segments then, a node may never write again, which is its only way to notice a stall.
-        let is_idle = self.hosts.iter().all(|host| !host.has_started() || host.disk().time.get() == Pace::Hanging);
+        // With a second fault, the majority may need the stalled node, which then rightly stays.
+        let running = self.hosts.iter().filter(|host| host.has_started());
+        let healthy = running.filter(|host| host.up.get() && host.disk().time.get() != Pace::Hanging).count();
+        let others_can_take_over = self.faults.active() <= 1 && 2 * healthy as u64 > self.shared.nodes.get();
         for ((host, (_, open)), since) in self.hosts.iter().zip(&self.seen).zip(&mut self.stalled_since) {
-            let time = &host.disk().time;
-            let is_stalled =
-                time.get() == Pace::Hanging && host.probe().is_some() && (!is_idle || time.has_hanging_write());
+            let is_stalled = host.disk().time.get() == Pace::Hanging && host.probe().is_some() && others_can_take_over;
             *since = is_stalled.then(|| since.unwrap_or(now));
             let lease = host.probe().map_or(Duration::ZERO, |probe| probe.lease_limit());
             if self.plan.clocks_in_bounds

@@ -46,13 +46,19 @@ pub enum ForwardError {
 /// The forwarding client: a pool of connections to other nodes, and the write generation for each node.
 pub struct Forwards {
     pool: RpcPool,
+    peers: Peers,
     metadata: Metadata,
     generations: Generations,
 }
 
 impl Forwards {
     pub(crate) fn new(peers: Peers, metadata: Metadata) -> Self {
-        Forwards { pool: RpcPool::new(peers, Purpose::Forward), metadata, generations: Generations::default() }
+        Forwards {
+            pool: RpcPool::new(peers.clone(), Purpose::Forward),
+            peers,
+            metadata,
+            generations: Generations::default(),
+        }
     }
 
     /// Sends groups of records, encoded by [`messages::put_group`], to a node. Returns one outcome per group.
@@ -61,7 +67,7 @@ impl Forwards {
         // The write counts as abandoned unless a response arrives, including when this future is dropped.
         let pending = self.generations.begin(node_id);
         let request = self.request(WRITE, &[&pending.generation.to_le_bytes(), groups]);
-        let body = self.exchange(&mut connection, &request, REPLY_TIMEOUT).await?;
+        let body = self.exchange(&mut connection, &request, self.peers.backoff().scale(REPLY_TIMEOUT)).await?;
         pending.answered();
         let written = take_written(body).ok_or(ForwardError::Unknown)?;
         self.keep(connection, written.iter().all(|written| written.rest != Remainder::NotLeader));
@@ -82,7 +88,7 @@ impl Forwards {
         let mut connection = self.connect(node_id).await?;
         let reply_bytes_max = u32::try_from(reply_bytes_max).unwrap_or(u32::MAX).to_le_bytes();
         let request = self.request(REQUEST, &[&reply_bytes_max, &encoded]);
-        let body = self.exchange(&mut connection, &request, REPLY_TIMEOUT + wait).await?;
+        let body = self.exchange(&mut connection, &request, self.peers.backoff().scale(REPLY_TIMEOUT) + wait).await?;
         let response = take_response(body).ok_or(ForwardError::Unknown)?;
         self.keep(connection, !matches!(response, Ok(BrokerResponse::NotLeader)));
         Ok(response)
@@ -112,7 +118,8 @@ impl Forwards {
         if let Some(connection) = self.pool.take(node_id) {
             return Ok(connection);
         }
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, self.pool.connect(node_id)).await;
+        let connected =
+            tokio::time::timeout(self.peers.backoff().scale(CONNECT_TIMEOUT), self.pool.connect(node_id)).await;
         connected.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
             tracing::debug!(node = %node_id, %error, "failed to connect to forward a request");
             ForwardError::NotSent

@@ -94,7 +94,7 @@ impl Call for Steps {
 
 /// Returns the time until which a request that starts now is retried. It allows for a failover and a replay.
 pub(super) fn retry_deadline(broker: &Broker) -> Instant {
-    Instant::now() + 2 * broker.context.config.request_timeout()
+    Instant::now() + 2 * broker.context.request_timeout()
 }
 
 /// Pauses before a retry. Returns false if the caller must give up instead.

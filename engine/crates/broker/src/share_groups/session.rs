@@ -172,7 +172,7 @@ impl ShareSession {
                 let error = &mut exchange.outcomes[slow_read.index].found.error;
                 // Wait for the slow read, and then try to lock its records again. Another session may take them during
                 // each read, so limit the total time, or this loop could repeat forever.
-                let may_continue = began.elapsed() < self.broker.context.config.request_timeout();
+                let may_continue = began.elapsed() < self.broker.context.request_timeout();
                 let read = tokio::select! {
                     biased;
                     () = ready(()), if !may_continue => None,

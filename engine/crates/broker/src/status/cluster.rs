@@ -89,6 +89,8 @@ impl Status {
         let context = &self.broker.context;
         let voters = context.metadata.raft_metrics().membership_config.voter_ids().map(node_of).collect_ordered();
         let excluded = context.metadata.excluded_nodes();
+        let failing_links = context.metadata.failing_links();
+        let slow_nodes = context.metadata.slow_nodes();
         let half_open = context.metadata.is_half_open();
         // A node without a lease does not ask the others about their replicas, so the report is stale if the lease was
         // missing before or after the requests.
@@ -114,6 +116,8 @@ impl Status {
                 voters,
                 half_open,
                 nodes,
+                slow_nodes,
+                failing_links,
                 partitions,
             }
         })

@@ -96,6 +96,7 @@ impl Status {
             ready: report.not_ready.is_none(),
             half_open: broker.context.metadata.is_half_open(),
             expired_certificates: report.expired_certificates.clone(),
+            slow_nodes: broker.context.metadata.slow_nodes(),
             lease_remaining_ms: report.lease_left_ms,
             timeout_factor: broker.context.peers.backoff().factor().into(),
             leader_partitions: broker

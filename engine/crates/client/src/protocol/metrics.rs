@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use walrus_common::histogram::HistogramSnapshot;
-use walrus_common::types::{DiskUsage, NodeId};
+use walrus_common::types::{Delays, DiskUsage, NodeId};
 
 use super::status::{GroupRow, NodeReport};
 
@@ -25,6 +25,9 @@ pub struct BrokerMetrics {
     pub half_open: bool,
     /// The node's certificates that have expired, or whose issuer has: `ca`, `node`, `listener` or `client_ca`.
     pub expired_certificates: Vec<String>,
+    /// The nodes with a slow disk or stuck request threads, as far as this one knows.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub slow_nodes: Vec<(NodeId, Delays)>,
     /// `None` if the lease does not expire, as in a single-node cluster.
     #[serde(rename = "lease_left_ms")]
     pub lease_remaining_ms: Option<u64>,

@@ -6,7 +6,6 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -33,6 +32,8 @@ pub enum Pace {
     Slow,
     /// High and nearly constant latency.
     Late,
+    /// A write that waits for the device takes about this many milliseconds. The page cache is as fast as usual.
+    SlowFsync(u64),
     /// Stalled: no operation completes.
     Hanging,
     /// Normal latency, but the store's background task fsyncs only what a caller is waiting for.
@@ -47,7 +48,6 @@ pub struct DiskTime(Arc<Timing>);
 struct Timing {
     pace: Mutex<Pace>,
     changed: Notify,
-    has_hanging_write: AtomicBool,
 }
 
 thread_local! {
@@ -59,18 +59,12 @@ impl DiskTime {
     /// Changes the pace.
     pub fn set(&self, pace: Pace) {
         *self.0.pace.lock() = pace;
-        self.0.has_hanging_write.fetch_and(pace == Pace::Hanging, Ordering::Relaxed);
         self.0.changed.notify_waiters();
     }
 
     /// Returns the current pace.
     pub fn get(&self) -> Pace {
         *self.0.pace.lock()
-    }
-
-    /// Returns true if a write has run into the current stall.
-    pub fn has_hanging_write(&self) -> bool {
-        self.0.has_hanging_write.load(Ordering::Relaxed)
     }
 
     /// Attaches this disk to the simulated machine that runs the calling task.
@@ -103,10 +97,10 @@ pub async fn write(usual_us: u64) {
     sleep(match disk.get() {
         Pace::Slow => between(SLOW_MS),
         Pace::Late => between(LATE_MS),
+        Pace::SlowFsync(ms) => between(ms * 9 / 10..ms),
         Pace::Usual | Pace::Hanging | Pace::Lazy => Duration::from_micros(random::next() % usual_us),
     })
     .await;
-    disk.0.has_hanging_write.fetch_or(disk.get() == Pace::Hanging, Ordering::Relaxed);
     disk.answers().await;
 }
 
@@ -117,7 +111,7 @@ pub async fn answer() {
 
 /// Returns true if the simulated kernel throttles page-cache writes.
 pub fn holds_writers_back() -> bool {
-    !matches!(here().get(), Pace::Usual | Pace::Lazy)
+    !matches!(here().get(), Pace::Usual | Pace::Lazy | Pace::SlowFsync(_))
 }
 
 /// Returns true if background fsyncs must be put off. See [`Pace::Lazy`].

@@ -143,7 +143,7 @@ impl<S: StateMachine> StateLog<S> {
         self: &Arc<Self>,
         step: impl Fn(&mut S, Instant) -> Result<(Vec<S::Event>, R), S::Error>,
     ) -> Result<R, S::Error> {
-        let deadline = Instant::now() + self.context.config.request_timeout();
+        let deadline = Instant::now() + self.context.request_timeout();
         let (result, last, has_appended) = loop {
             let appended = self.with_replayed(|replayed, now| {
                 let (events, result) = step(&mut replayed.state, now)?;
@@ -249,7 +249,7 @@ impl<S: StateMachine> StateLog<S> {
     }
 
     async fn wait_writable(&self) -> Result<(), NotLeader> {
-        let limit = self.context.config.request_timeout();
+        let limit = self.context.request_timeout();
         tokio::time::timeout(limit, self.partition.wait_writable()).await.map_err(|_| NotLeader)
     }
 

@@ -302,7 +302,7 @@ impl Coordinator {
     }
 
     fn deadline(&self) -> Instant {
-        Instant::now() + self.shared.context.config.request_timeout()
+        Instant::now() + self.shared.context.request_timeout()
     }
 }
 

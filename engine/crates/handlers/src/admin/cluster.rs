@@ -70,7 +70,7 @@ pub(crate) async fn describe_quorum<'a>(
         let text = "the only quorum is partition 0 of __cluster_metadata";
         return request.reject((Code::UnknownTopicOrPartition, text.to_owned()));
     }
-    let limit = broker.context.config.request_timeout();
+    let limit = broker.context.request_timeout();
     let Ok(status) = timeout(limit, ask_raft_leader(broker)).await else {
         let text = "no Raft leader responded; check that a majority of the voters runs";
         return request.reject((Code::RequestTimedOut, text.to_owned()));

@@ -84,7 +84,7 @@ pub(crate) async fn brief_reports(
     nodes: BTreeSet<NodeId>,
     load: bool,
 ) -> SmallMap<NodeId, ReplicaReport> {
-    in_sync::reports(log, nodes, &ReplicaRequest::BriefReport { load }, REPORT_TIMEOUT).await
+    in_sync::reports(log, nodes, &ReplicaRequest::BriefReport { load }, log.context().scaled(REPORT_TIMEOUT)).await
 }
 
 /// Returns `nodes` if the same processes have reported and none of them is stopping.
@@ -106,7 +106,10 @@ impl Balancer {
         log.context()
             .metadata
             .view(|state| self.loads.observe(state, reports.values().flat_map(|report| &report.led), now));
-        if self.stability.observe(all_running(nodes.clone(), &reports), now)
+        // On a slow disk, a handover would pause its partition for several long fsyncs. A node that has given up its
+        // lease takes no part, and must not keep the others from balancing.
+        let is_fast = log.context().metadata.slow_nodes().iter().all(|(node_id, _)| !nodes.contains_key(node_id));
+        if self.stability.observe(all_running(nodes.clone(), &reports).filter(|_| is_fast), now)
             < Duration::from_millis(log.context().config.balance_delay_ms)
         {
             (self.backoff, self.has_caught_up) = (Backoff::default(), false);

@@ -89,7 +89,7 @@ impl Log {
         if reason.awaits_leader() && lease.is_isolated() {
             return Err(BrokerError::isolated());
         }
-        let limit = self.context.config.request_timeout();
+        let limit = self.context.request_timeout();
         let failed = |error: &BrokerError| self.failed_for_some_writers(partition, error);
         let waited = match reason {
             NotReady::UnknownProducers => return producer_replay::load(self, partition).await.inspect_err(failed),

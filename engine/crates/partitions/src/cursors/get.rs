@@ -76,7 +76,7 @@ fn owns(node: &NodeCursors, partition: &Partition, cursors: &Arc<Cursors>) -> bo
 /// Returns how long a request waits for a commit before it fails with `NotReady`. This is the request timeout, because
 /// both depend on the Raft leader, but at least two commit intervals.
 fn commit_wait(node: &NodeCursors) -> Duration {
-    node.log.context().config.request_timeout().max(2 * COMMIT_INTERVAL)
+    node.log.context().request_timeout().max(2 * COMMIT_INTERVAL)
 }
 
 /// Returns a group's next record and its offset, or `None` at the high watermark or an open transaction. Fails with

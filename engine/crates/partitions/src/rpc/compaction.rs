@@ -42,7 +42,7 @@ pub(super) fn write(log: &Log, spec: SegmentSpec, batches: &Bytes) -> Result<Rep
 
 /// Responds with `Pong` once the local replica of an output or a sealed segment holds `count` records durably.
 pub(super) async fn sync(log: &Arc<Log>, spec: SegmentSpec, count: u64) -> ReplicaResponse {
-    match tokio::time::timeout(SYNC_TIMEOUT, make_durable(log, spec, count)).await {
+    match tokio::time::timeout(log.context.scaled(SYNC_TIMEOUT), make_durable(log, spec, count)).await {
         Ok(Ok(true)) => ReplicaResponse::Pong,
         Ok(Ok(false)) => ReplicaResponse::Failed { reason: "the replica is incomplete, or failed to fsync".into() },
         Ok(Err(error)) => ReplicaResponse::Failed { reason: error.to_string() },

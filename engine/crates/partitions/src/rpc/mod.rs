@@ -108,20 +108,20 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     match call {
         ReplicaRequest::Follow { index } => log.wait_applied(index).await,
         ReplicaRequest::Records { partition_id, limits, index, swaps } => {
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
+            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
             let Some(partition) = log.partitions.by_id(partition_id) else { return failed("unknown partition") };
             return serve_records(log, &partition, limits, swaps).await.unwrap_or_else(failed);
         }
         ReplicaRequest::Summary { uid, index } => {
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
+            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
             let Some(partition) = log.partitions.by_id(uid.partition_id) else { return failed("unknown partition") };
             return (ReplicaResponse::Summary, partition.summary(uid).await.encode().into());
         }
         ReplicaRequest::WriteOutput { index, .. } => {
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
+            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
         }
         ReplicaRequest::Sync { spec, count, index } => {
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.wait_applied(index)).await;
+            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
             return (compaction::sync(log, spec.into(), count).await, Bytes::new());
         }
         ReplicaRequest::BriefReport { load } => {
@@ -146,7 +146,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         // Try to catch up with the metadata first. `fence` needs current metadata in order to withdraw the entries of
         // the segments' successors. The fence itself is valid even if catching up times out.
         ReplicaRequest::Fence { ref segments } => {
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, log.context.metadata.was_ready()).await;
+            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.context.metadata.was_ready()).await;
             let _ = tokio::time::timeout(OPEN_TIMEOUT, open_replicas(log, segments)).await;
         }
         _ => {}

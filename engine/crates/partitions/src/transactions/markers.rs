@@ -101,7 +101,7 @@ pub async fn abort_orphan(log: &Arc<Log>, partition: &Arc<Partition>, producer: 
         return Err(BrokerError::new(ErrorKind::InvalidTransactionState, text));
     }
     let written = write(log, partition, partition.last_at(), producer, None, Decision::Abort);
-    let written = tokio::time::timeout(log.context.config.request_timeout(), written).await;
+    let written = tokio::time::timeout(log.context.request_timeout(), written).await;
     written.unwrap_or_else(|_| Err(BrokerError::append_outcome_unknown()))?;
     tracing::warn!(partition = %partition.name, producer = producer.id, "an operator aborted an open transaction");
     Ok(())

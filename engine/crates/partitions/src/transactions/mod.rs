@@ -50,7 +50,7 @@ async fn prepare(log: &Arc<Log>, partitions: &[Arc<Partition>]) -> Result<(), Br
         }
         Ok(())
     };
-    let limit = log.context.config.request_timeout();
+    let limit = log.context.request_timeout();
     tokio::time::timeout(limit, prepared).await.unwrap_or_else(|_| Err(BrokerError::no_leader_for_append()))
 }
 

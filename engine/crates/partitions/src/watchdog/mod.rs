@@ -100,7 +100,7 @@ async fn watch_replica_sets(log: &Arc<Log>) {
             () = tokio::time::sleep(REPLICA_CHECK_INTERVAL) => {}
             () = &mut stopping => return,
         }
-        log.led.find_late_followers(Instant::now());
+        log.led.find_late_followers(Instant::now(), log.context.peers.backoff());
         monitor.check(log).await;
     }
 }
@@ -131,7 +131,7 @@ fn find_segments(
 }
 
 fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
-    let timeout = log.context.config.request_timeout();
+    let timeout = log.context.request_timeout();
     let lease = log.context.lease.is_valid();
     let is_pending =
         |segment: &Segment, leading: &LedSegment| leading.waiting(segment).is_some() || segment.failure().is_some();

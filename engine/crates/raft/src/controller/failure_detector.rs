@@ -26,6 +26,8 @@ use crate::raft::RaftNode;
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the leader checks for expired leases.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// Timeout for a command to commit.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of segments in one `BeginSeal`.
 const SEALS_MAX: usize = 1000;
 
@@ -76,10 +78,11 @@ async fn check(raft_node: &RaftNode, detector: &mut Detector) {
     // A leader with a full disk may serve its partitions' high watermarks for as long as it has a lease, so its
     // segments cannot be fenced yet. Stop renewing the lease. A later pass seals the segments once it has expired.
     granter.withhold(full_leaders);
+    let write_timeout = raft_node.peers.backoff().scale(WRITE_TIMEOUT);
     if seals.is_empty() {
         if !releases.is_empty() {
             // Releasing a claim is always safe, and the next check repeats it if necessary.
-            let _ = timeout(Duration::from_secs(1), write(raft_node, Some(term), releases)).await;
+            let _ = timeout(write_timeout, write(raft_node, Some(term), releases)).await;
         }
         return;
     }
@@ -90,7 +93,7 @@ async fn check(raft_node: &RaftNode, detector: &mut Detector) {
     // checking the leases and this call, or a node could get a new lease and keep serving a segment that it has lost.
     granter.set_reassigning(&lost, true);
     let command = Command::BeginSeal { segments, recoverers };
-    let written = timeout(Duration::from_secs(1), write(raft_node, Some(term), vec![command])).await;
+    let written = timeout(write_timeout, write(raft_node, Some(term), vec![command])).await;
     if written.is_err() {
         // The quorum is lost and the entry's fate is unknown. Grant these nodes no lease until a quorum responds or
         // this leadership ends.

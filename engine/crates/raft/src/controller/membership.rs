@@ -194,8 +194,14 @@ impl RaftNode {
         if !self.peers.is_waiting_at(&info.peer_address, node_id, info.incarnation_id).await {
             return Err(Rejection::OutOfReach(info.peer_address));
         }
-        let command = Command::RegisterNode { node_id, info: NodeInfo { generation, ..info } };
-        match self.propose(command).await {
+        let info = NodeInfo { generation, ..info };
+        // If a commit takes longer than the request's timeout, only a retry that needs no commit can get an answer.
+        let outcome = if self.view.read(|state| state.nodes.get(&node_id) == Some(&info)) {
+            Ok(Outcome::Registered(generation))
+        } else {
+            self.propose(Command::RegisterNode { node_id, info }).await
+        };
+        match outcome {
             Ok(Outcome::Registered(generation)) => {
                 let former_cluster_ids = self.peers.former_clusters().iter().map(|id| format!("{id:032x}")).collect();
                 Ok(Reply::Join(Ok(Joined {

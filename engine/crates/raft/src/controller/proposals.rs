@@ -275,5 +275,5 @@ async fn written(raft_node: &RaftNode, batch: Batch) -> Option<Written> {
         written = &mut write => return Some(written),
         _ = metrics.wait_until(|metrics| metrics.state != ServerState::Leader) => {}
     }
-    timeout(DEPOSED_TIMEOUT, write).await.ok()
+    timeout(raft_node.peers.backoff().scale(DEPOSED_TIMEOUT), write).await.ok()
 }

@@ -27,6 +27,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use walrus_common::collections::{CollectOrdered, SmallMap};
+use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{Incarnation, State};
 
@@ -53,6 +54,8 @@ struct Inner {
     reports: SmallMap<Incarnation, (Vec<Incarnation>, Instant)>,
     /// The nodes that this voter excludes.
     excluded: SmallMap<NodeId, Excluded>,
+    /// The failing links from which `excluded` was chosen.
+    links: BTreeSet<choice::Link>,
     /// When a voter last replied that it excludes this node.
     told_at: Option<Instant>,
 }
@@ -92,6 +95,16 @@ impl Links {
         self.inner.lock().excluded.iter().filter(|(_, it)| it.is_running).map(|(node_id, _)| *node_id).collect()
     }
 
+    /// Returns the failing links of the [half-broken](Links::half_broken) nodes, each with the excluded end first.
+    pub(crate) fn failing_links(&self) -> Vec<(NodeId, NodeId)> {
+        let inner = self.inner.lock();
+        let is_running = |node_id: &NodeId| inner.excluded.get(node_id).map(|it| it.is_running);
+        let both_ways = inner.links.iter().flat_map(|&(from, to)| [(from, to), (to, from)]);
+        // The link to a dead node fails too, but that is not the reason for the exclusion.
+        let named = both_ways.filter(|(end, other)| is_running(end) == Some(true) && is_running(other) != Some(false));
+        named.collect_ordered::<BTreeSet<_>>().into_iter().collect()
+    }
+
     /// Returns true if a voter has recently said that it excludes this node.
     pub(crate) fn is_excluded(&self) -> bool {
         self.inner.lock().told_at.is_some_and(|at| at.elapsed() < self.report_lifetime)
@@ -126,7 +139,16 @@ impl Links {
         let passed = inner.failures.iter().filter(|(_, failures)| **failures == 0).map(|(node, _)| node.node_id);
         let usable: BTreeSet<NodeId> = passed.chain([me]).filter(|node_id| voters.contains(node_id)).collect_ordered();
         let leaves_majority = |excluded: &BTreeSet<NodeId>| 2 * usable.difference(excluded).count() > voters.len();
-        let chosen = choice::choose(&links, &dead, leader, leaves_majority);
+        let totals = state.partitions.totals();
+        let cost = |nodes: &BTreeSet<NodeId>| choice::Cost {
+            sole_holders: nodes.iter().filter(|node_id| totals.has_sole_replica(**node_id)).count(),
+            voters: nodes.intersection(voters).count(),
+            replicas: nodes.iter().map(|node_id| totals.replicas_on(*node_id)).sum(),
+        };
+        // All voters must choose the same end, or both ends lose their leases. Those of an older release ignore costs.
+        let cost = |nodes: &_| if state.level >= Level::DELAY_REPORTS { cost(nodes) } else { choice::Cost::default() };
+        let chosen = choice::choose(&links, &dead, leader, cost, leaves_majority);
+        inner.links = links;
         inner.excluded.retain(|node_id, it| chosen.contains(node_id) && state.is_current(*node_id, it.incarnation_id));
         for (node_id, node) in chosen.iter().filter_map(|node_id| state.nodes.get_key_value(node_id)) {
             inner

@@ -58,7 +58,8 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
             known.map(target).collect()
         });
         let passed = join_all(targets.iter().map(|(node, address)| probe(&raft_node, node.node_id, address))).await;
-        let (failing, is_in_doubt) = links.record_round(targets.into_iter().map(|(node, _)| node).zip(passed));
+        let round = targets.into_iter().zip(passed).filter_map(|((node, _), passed)| Some((node, passed?)));
+        let (failing, is_in_doubt) = links.record_round(round);
 
         let complains = has_trouble() || failing.iter().any(|node| !silent.contains(&node.node_id));
         // When the trouble has ended, send one more report, which replaces the previous one on each voter.
@@ -73,24 +74,38 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     }
 }
 
-/// Returns true if the feature level allows probes and this node is not stalled. A stalled node deliberately stops
+/// Returns true if this node is not stalled. A stalled node deliberately stops
 /// renewing its lease, and its reports would make that look like a network fault.
 fn may_probe(raft_node: &RaftNode) -> bool {
     !raft_node.holder.self_check().is_stalled()
 }
 
-/// Returns true if the node at `address` can be used.
-async fn probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> bool {
+/// Returns whether the link to the node at `address` works. Returns `None` if the node itself is stalled: its link is
+/// not to blame, but neither can it be part of a working majority.
+async fn probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> Option<bool> {
+    match send_probe(raft_node, node_id, address).await {
+        Some(Reply::Probe(_)) => Some(true),
+        Some(_) => None,
+        // The request threads accept new connections, so a node in which they are stuck cannot even refuse.
+        None if raft_node.delays.has_slow_threads(node_id) => None,
+        None => Some(false),
+    }
+}
+
+async fn send_probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> Option<Reply> {
     // Use the full backoff only if this node is itself starved. A peer behind a slow link also raises the backoff of
     // the nodes that wait for it, and the longer timeout would then let that peer pass the probe.
     let backoff = raft_node.peers.backoff();
-    let time =
-        if raft_node.holder.self_check().is_starved() { backoff.scale(TIMEOUT) } else { backoff.for_lease(TIMEOUT) };
+    let time = if raft_node.holder.self_check().is_starved() {
+        backoff.scale_by_symptoms(TIMEOUT)
+    } else {
+        backoff.for_lease(TIMEOUT)
+    };
     let connected = timeout(time, raft_node.peers.connect_to(address, node_id, Purpose::Control)).await;
-    let Ok(Ok((stream, _))) = connected else { return false };
+    let (stream, _) = connected.ok()?.ok()?;
     let request = Request::Probe(" ".repeat(PROBE_BYTES)).encode();
     let reply = timeout(time, control::call_once(stream, &request)).await;
-    matches!(reply, Ok(Ok(body)) if matches!(Reply::decode(&body), Ok(Reply::Probe(_))))
+    Reply::decode(&reply.ok()?.ok()?).ok()
 }
 
 async fn report(raft_node: Arc<RaftNode>, voter: NodeId, failing: Vec<Incarnation>) {

@@ -10,7 +10,7 @@ fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
 
 fn choose(links: &[(u64, u64)], leader: u64) -> BTreeSet<NodeId> {
     let links = links.iter().map(|(from, to)| (NodeId(*from), NodeId(*to))).collect();
-    choice::choose(&links, &BTreeSet::new(), Some(NodeId(leader)), |_| true)
+    choice::choose(&links, &BTreeSet::new(), Some(NodeId(leader)), |_| choice::Cost::default(), |_| true)
 }
 
 #[test]
@@ -26,6 +26,20 @@ fn the_node_that_all_failing_links_share_is_excluded_even_if_it_leads() {
 fn of_a_single_link_the_leader_stays_and_otherwise_the_caller() {
     assert_eq!([1, 2, 3].map(|leader| choose(&[(1, 2)], leader)), [ids(&[2]), ids(&[1]), ids(&[2])]);
     assert_eq!(choose(&[(1, 2), (3, 5)], 5), ids(&[2, 3]));
+}
+
+#[test]
+fn the_end_with_a_sole_replica_stays_then_a_voter_then_the_one_with_more_data() {
+    let ascending = [(0, 0, 1), (0, 0, 9), (0, 1, 0), (1, 0, 0)].map(|(sole_holders, voters, replicas)| choice::Cost {
+        sole_holders,
+        voters,
+        replicas,
+    });
+    for (pair, cheap) in ascending.windows(2).flat_map(|pair| [(pair, NodeId(1)), (pair, NodeId(2))]) {
+        let cost = |nodes: &BTreeSet<NodeId>| pair[usize::from(!nodes.contains(&cheap))];
+        let chosen = choice::choose(&[(NodeId(1), NodeId(2))].into(), &BTreeSet::new(), Some(cheap), cost, |_| true);
+        assert_eq!(chosen, [cheap].into(), "{pair:?}");
+    }
 }
 
 proptest! {
@@ -132,4 +146,17 @@ async fn a_node_is_half_broken_only_if_it_runs_and_a_report_expires() {
     assert_eq!(scene.links.half_broken(), [NodeId(4)]);
     tokio::time::advance(REPORT_LIFETIME).await;
     assert!(scene.excluded().is_empty() && !scene.links.refuses(scene.node(4)));
+}
+
+#[test]
+fn a_new_node_that_cannot_reach_a_voter_is_excluded_and_both_ends_are_named() {
+    let mut scene = Scene::new();
+    scene.probe(&[]);
+    scene.report(4, &[3]);
+    assert_eq!(scene.excluded(), [3], "as the voters of the previous release choose");
+    scene.state.level = Level::DELAY_REPORTS;
+    assert_eq!(scene.excluded(), [4]);
+    assert_eq!(scene.links.failing_links(), [], "it may have stopped since");
+    scene.report(4, &[3]);
+    assert_eq!(scene.links.failing_links(), [(NodeId(4), NodeId(3))]);
 }

@@ -10,6 +10,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::Notify;
 use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::NodeId;
 use walrus_metadata::balance::Leases;
@@ -62,6 +63,8 @@ struct Grantee {
     incarnation_id: u64,
     /// The node's segments must not be reassigned before this time.
     not_before: Instant,
+    /// The end of the log when the node last asked for a lease after its previous one had expired.
+    required_index: u64,
     /// True while the node's segments are being reassigned and the entry may not be in the log yet.
     is_reassigning: bool,
     /// The node last reported a full disk.
@@ -108,8 +111,25 @@ impl Granter {
         true
     }
 
+    /// Returns the index that a grant to the node must name even if it is not committed, given the `last_index` of the
+    /// log. Call it right before [`Granter::grant`].
+    ///
+    /// A node's segments are reassigned only while its lease has expired, and it gets no grant until that entry is in
+    /// the log. The end of the log at the first grant after an expiry therefore covers every such entry. Later grants
+    /// must name it too, because the first may be lost. The entry that admits a successor does not block grants, so
+    /// the index follows the log while an admission is pending.
+    pub(super) fn required_index(&self, node_id: NodeId, last_index: u64, now: Instant) -> u64 {
+        let require = |node: &mut Grantee| {
+            if now >= node.not_before || node.admitted.is_some_and(|(_, until)| now < until) {
+                node.required_index = last_index;
+            }
+            node.required_index
+        };
+        self.update(node_id, require).unwrap_or(last_index)
+    }
+
     /// Grants a lease and returns its length, which may be less than `wanted`. Call it only after a `ReadIndex` round
-    /// that began after the request arrived, and read the last log index *afterwards*.
+    /// that began after the request arrived.
     pub(super) fn grant(
         &self,
         node_id: NodeId,
@@ -263,15 +283,18 @@ impl RaftNode {
             return Err(Rejection::NotLeader);
         }
         self.granter.pacing.wait(self.view.read(|state| state.nodes.len())).await;
-        self.read_index.confirm().await?;
+        let read_index = self.read_index.confirm().await?;
         self.granter.update(node_id, |node| node.is_full = full);
-        let length = self.granter.grant(node_id, incarnation_id, from_ms(length_ms), self.clock.now());
+        let now = self.clock.now();
+        let required_index = self.granter.required_index(node_id, self.log.last_index(), now);
+        let index = read_index.max(self.view.applied_index()).max(required_index);
+        let length = self.granter.grant(node_id, incarnation_id, from_ms(length_ms), now);
         let length_ms = to_ms(length.ok_or(Rejection::NotLeader)?);
         let term = self.granter.term().ok_or(Rejection::NotLeader)?;
         let unreachable = self.view.read(|state| self.liveness.list(state, term, self.clock.now()));
-        // Read the index after granting. Any earlier `BeginSeal` for this node is in the log by now, or the grant would
-        // have been rejected.
-        Ok(Grant { index: self.log.last_index(), length_ms, unreachable, excluded: self.links.half_broken() })
+        let names_links = self.view.read(|state| state.level >= Level::DELAY_REPORTS);
+        let failing_links = if names_links { self.links.failing_links() } else { Vec::new() };
+        Ok(Grant { index, length_ms, unreachable, excluded: self.links.half_broken(), failing_links })
     }
 }
 

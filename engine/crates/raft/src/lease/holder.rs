@@ -40,6 +40,8 @@ struct Shared {
     valid_until: AtomicU64,
     /// Length of the last lease that was granted, in milliseconds.
     length_ms: AtomicU32,
+    /// The length that this node asks for, in milliseconds.
+    wanted_ms: AtomicU32,
     /// If set, the lease is never valid again in this process.
     revoked: AtomicBool,
     /// When this process began to wait for its first lease.
@@ -86,7 +88,8 @@ impl Lease {
     /// Completes once [`Lease::is_isolated`] is true.
     pub async fn isolated(&self) {
         while !self.is_isolated() {
-            tokio::time::sleep(self.time_to_isolation()).await;
+            // The time may become shorter meanwhile, when the backoff ends.
+            tokio::time::sleep(self.time_to_isolation().min(ISOLATION_TIMEOUT)).await;
         }
     }
 
@@ -108,9 +111,11 @@ impl Lease {
         from_ms(self.shared.length_ms.load(Ordering::Relaxed))
     }
 
+    /// A longer lease is granted only after a Raft commit. The wanted length counts too, or a slow cluster would close
+    /// all connections while it waits for that commit.
     #[inline]
     fn isolation_timeout(&self) -> Duration {
-        ISOLATION_TIMEOUT.max(3 * self.length())
+        ISOLATION_TIMEOUT.max(3 * self.length().max(from_ms(self.shared.wanted_ms.load(Ordering::Relaxed))))
     }
 
     #[inline]
@@ -224,6 +229,7 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     let mut rejected = false;
     loop {
         holder.lease.set_sole_member(raft_node.view.read(|state| state.nodes.keys().eq([&raft_node.node_id])));
+        holder.lease.shared.wanted_ms.store(to_ms(renewal.wanted()), Ordering::Relaxed);
         tokio::select! {
             event = renewal.next() => match event {
                 // Check again soon, or as soon as another entry is applied.
@@ -286,7 +292,7 @@ impl RaftNode {
                 _ => return Err(Rejection::NotLeader),
             }
         };
-        self.liveness.record_grant(grant.unreachable, grant.excluded);
+        self.liveness.record_grant(grant.unreachable, grant.excluded, grant.failing_links);
         self.catch_up_with_grant(grant.index).await;
         Ok(from_ms(grant.length_ms))
     }

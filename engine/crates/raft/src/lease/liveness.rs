@@ -25,6 +25,7 @@ struct Inner {
     /// The lists in the last grant that this node received.
     unreachable: Vec<Incarnation>,
     excluded: Vec<NodeId>,
+    failing_links: Vec<(NodeId, NodeId)>,
     /// On the Raft leader: when each incarnation becomes unreachable unless it asks again.
     deadlines: SmallMap<Incarnation, Instant>,
     /// The term and the time of the last list that this node made.
@@ -59,9 +60,16 @@ impl Liveness {
         nodes.filter(is_overdue).collect()
     }
 
-    pub(super) fn record_grant(&self, unreachable: Vec<Incarnation>, excluded: Vec<NodeId>) {
+    pub(super) fn record_grant(
+        &self,
+        unreachable: Vec<Incarnation>,
+        excluded: Vec<NodeId>,
+        failing_links: Vec<(NodeId, NodeId)>,
+    ) {
         let mut inner = self.0.lock();
-        (inner.unreachable, inner.excluded) = (unreachable, excluded);
+        inner.unreachable = unreachable;
+        inner.excluded = excluded;
+        inner.failing_links = failing_links;
     }
 
     /// Returns the listed nodes that have not restarted or left since.
@@ -89,6 +97,11 @@ impl Metadata {
     pub fn excluded_nodes(&self) -> Vec<NodeId> {
         self.raft_node.liveness.0.lock().excluded.clone()
     }
+
+    /// Returns the failing links of the excluded nodes, each with the excluded end first.
+    pub fn failing_links(&self) -> Vec<(NodeId, NodeId)> {
+        self.raft_node.liveness.0.lock().failing_links.clone()
+    }
 }
 
 #[cfg(test)]
@@ -110,7 +123,7 @@ mod tests {
             for node_id in asking.iter().copied().map(NodeId) {
                 let incarnation_id = state.nodes[&node_id].incarnation_id;
                 liveness.record_request(Incarnation { node_id, incarnation_id }, DEFAULT_LEASE_LENGTH, now);
-                liveness.record_grant(liveness.list(state, term, now), Vec::new());
+                liveness.record_grant(liveness.list(state, term, now), Vec::new(), Vec::new());
             }
         }
         liveness.silent(state).iter().map(|node_id| node_id.0).collect()
@@ -136,7 +149,7 @@ mod tests {
         assert_eq!(renew(&old, &state, 1, &[1, 2], 0, 1000), [3]);
         assert_eq!(renew(&old, &state, 1, &[1], 9000, 9000), [3]);
         let new = Liveness::default();
-        new.record_grant(old.list(&state, 1, at(9000)), Vec::new());
+        new.record_grant(old.list(&state, 1, at(9000)), Vec::new(), Vec::new());
         assert_eq!(renew(&new, &state, 2, &[2], 9500, 10_250), [3]);
         assert_eq!(renew(&new, &state, 2, &[2], 10_500, 10_500), [1, 3]);
     }

@@ -4,12 +4,15 @@
 //!      node (own clock)                          Raft leader (its own clock)        its quorum
 //!   t_send │── request ────────────────────────────▶│── new ReadIndex round ────────────▶│
 //!          │                                        │◀────────────── still your term ────│
-//!          │◀─ grant{last index of the log} ────────│ t_grant
+//!          │◀─ grant{log index} ────────────────────│ t_grant
 //!          │  once that index is applied: valid     │ reassigns the node's segments only
 //!          ▼  while now < t_send + L(1−ρ)           ▼ when now ≥ t_grant + L(1+ρ)
 //! ```
 //! L is the length that the grant names, and ρ is the tolerated clock drift of 1 %. The node's side is `holder.rs`, and
 //! the Raft leader's is `granter.rs`. Both take the time as a parameter, so that tests can try any clock rates.
+//!
+//! The index covers every committed entry, and every entry that takes segments from the node. It leaves out the other
+//! uncommitted entries. Otherwise each renewal would wait for their fsyncs, and slow disks would end all leases.
 //!
 //! Each node asks for its own length: its setting, multiplied by its [backoff](walrus_peer::backoff). A new Raft leader
 //! knows neither, but must outwait the leases of its predecessors. The metadata therefore holds a *lease limit*.

@@ -4,7 +4,7 @@
 //! threads are stuck. A node that cannot apply metadata is still granted leases that never take effect. Each of these
 //! would keep its partitions unavailable indefinitely. Such a node stops renewing, so that its segments are reassigned
 //! as if it had died. A stalled Raft leader also transfers leadership. The node resumes automatically when it recovers.
-//! A single node keeps renewing, because no other node could take over.
+//! A node counts as stalled only if [others can do better](crate::delays), so a single node never does.
 //!
 //! A thread also makes no progress while it waits for a processor. Stalls are therefore timed by a clock that advances
 //! only when the check runs, and that slows down with the backoff while this process is starved.
@@ -22,8 +22,11 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use walrus_common::platform::clock::Instant;
-use walrus_store::Health;
+use walrus_common::types::Delays;
+use walrus_store::{Health, STALL_TIMEOUT};
 
+use super::to_ms;
+use crate::delays::disk_test::DiskTest;
 use crate::raft::RaftNode;
 
 /// How often the disk and the request threads are checked.
@@ -36,7 +39,7 @@ pub(crate) struct SelfCheck {
     /// Health of the record store's disk.
     store: Arc<Health>,
     request_threads: OnceLock<Handle>,
-    /// The disk is stalled, or the request threads are stuck.
+    /// The disk is stalled, or the request threads are stuck, and other nodes can do better.
     is_stalled: AtomicBool,
     /// This process has been paused during the current backoff.
     is_starved: AtomicBool,
@@ -112,7 +115,7 @@ impl Probe {
 
 /// Checks the disk and the request threads. Steps down as the Raft leader while either is stalled, or the disk has no
 /// space for a snapshot.
-pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>) {
+pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>, mut disk_test: DiskTest) {
     let self_check = raft_node.holder.self_check();
     let mut now = Instant::default();
     let mut probe = Probe::default();
@@ -120,20 +123,30 @@ pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>) {
     let mut threads_were_stuck = false;
     loop {
         sleep(CHECK_INTERVAL).await;
-        let is_starved = self_check.is_starved();
-        now = now.plus(if is_starved { CHECK_INTERVAL / raft_node.peers.backoff().factor() } else { CHECK_INTERVAL });
+        let slowdown = if self_check.is_starved() { raft_node.peers.backoff().symptoms_factor() } else { 1 };
+        now = now.plus(CHECK_INTERVAL / slowdown);
         // Poll both without short-circuiting, because each measures from its previous poll.
         let store = &self_check.store;
-        let disk_is_stalled = store.is_stalled(now) | raft_node.log.is_stalled(now, store.backlog_bytes());
-        let delay = self_check.request_threads.get().map(|runtime| probe.delay(runtime, now));
-        let threads_are_stuck = delay >= Some(STUCK_LEASES * raft_node.timeouts.lease);
-        let stalled = disk_is_stalled || threads_are_stuck;
+        let is_overdue = store.is_stalled(now) | raft_node.log.is_stalled(now, store.backlog_bytes());
+        let disk_wait = store.longest_wait(now).max(raft_node.log.longest_wait(now));
+        let threads_wait = self_check.request_threads.get().map_or(Duration::ZERO, |runtime| probe.delay(runtime, now));
+        let tested = disk_test.poll(raft_node.delays.needs_test_writes() && raft_node.compares_delays());
+        let own = Delays { disk_ms: to_ms(disk_wait.max(tested)), threads_ms: to_ms(threads_wait) };
+        raft_node.delays.update(own, raft_node.delay_report_lifetime());
+        raft_node.compare_delays();
+
+        // Only real writes make a node give up. While a slow disk has none to do, it holds up no client.
+        let disk_is_stalled = is_overdue
+            && disk_wait >= raft_node.peers.backoff().for_lease(STALL_TIMEOUT)
+            && raft_node.others_can_do_better(disk_wait);
+        let threads_are_stuck = threads_wait >= STUCK_LEASES * raft_node.timeouts.lease;
+        let stalled = disk_is_stalled || threads_are_stuck && raft_node.others_can_do_better(threads_wait);
         self_check.is_stalled.store(stalled, Ordering::Release);
-        if std::mem::replace(&mut disk_was_stalled, disk_is_stalled) != disk_is_stalled && !raft_node.is_alone() {
+        if std::mem::replace(&mut disk_was_stalled, disk_is_stalled) != disk_is_stalled {
             if disk_is_stalled {
                 tracing::error!("the disk is stalled; stepping down as leader until it recovers");
             } else {
-                tracing::info!("the disk has recovered");
+                tracing::info!("the disk has recovered, or no other nodes are faster");
             }
         }
         if std::mem::replace(&mut threads_were_stuck, threads_are_stuck) != threads_are_stuck {

@@ -356,3 +356,23 @@ fn the_model_reaches_grants_and_reassignments() {
     world.step(&Step::Apply(1));
     assert!(world.believes(1) && !world.believes(0));
 }
+
+#[test]
+fn a_grant_waits_for_uncommitted_entries_only_if_they_may_have_reassigned_its_segments() {
+    let granter = Granter::default();
+    granter.set_term(Some(1), at(0));
+    granter.confirm(1, DEFAULT_LEASE_LENGTH);
+    let ask = |last_index, ms| {
+        let index = granter.required_index(NodeId(7), last_index, at(ms));
+        granter.renew(NodeId(7), 70, at(ms)).then_some(index)
+    };
+    assert_eq!([ask(10, 0), ask(20, 1009)], [Some(10), Some(10)]);
+    assert!(granter.is_expired(NodeId(7), at(2019)));
+    granter.set_reassigning(&[NodeId(7)].into(), true);
+    assert_eq!(ask(20, 2019), None);
+    granter.set_reassigning(&[NodeId(7)].into(), false);
+    assert_eq!([ask(21, 2019), ask(30, 2100)], [Some(21), Some(21)]);
+    // The old process returns between the admission of its successor and the entry that registers it.
+    assert!(granter.admit(NodeId(7), 71, at(9000)));
+    assert_eq!([ask(40, 9000), ask(41, 9100)], [Some(40), Some(41)]);
+}

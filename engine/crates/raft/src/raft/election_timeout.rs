@@ -3,7 +3,7 @@
 //! openraft starts another election 150 to 300 ms after a vote is written. An election takes four sequential fsyncs:
 //! the candidate's vote, the voter's vote, the leader's committed vote and its first entry. If an fsync takes 100 ms,
 //! the next candidate always interrupts the election and no leader is ever chosen. The timer is therefore suspended
-//! after each vote, for a time derived from this node's fsync latency.
+//! after each vote, for a time derived from the fsync latency of this node and of [the majority](crate::delays).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,7 +16,8 @@ use super::types::Raft;
 /// Number of fsyncs that an election needs after a node's own vote, plus one as a margin. The other nodes' disks are
 /// assumed to be as slow as the local one.
 const FSYNCS: u32 = 4;
-/// Upper bound on the delay, so that one stalled write does not postpone elections for long.
+/// Upper bound on the delay that this node's own disk causes, so that one stalled write does not postpone elections for
+/// long. The delay that a slow majority causes has no bound, or its elections would never end.
 const TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Controls when this node's election timer may fire.
@@ -25,6 +26,8 @@ pub(crate) struct ElectionTimer {
     suspension: watch::Sender<Suspension>,
     /// Duration of the last vote write, in microseconds.
     vote_us: AtomicU64,
+    /// What a write takes on a majority of the voters if they are slow, in microseconds.
+    majority_us: AtomicU64,
 }
 
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
@@ -56,10 +59,21 @@ impl ElectionTimer {
         });
     }
 
-    /// Returns the time that an election needs for disk writes, estimated from the last vote.
+    /// Returns the time that an election needs for disk writes.
     pub(crate) fn time(&self) -> Duration {
         let fsync = Duration::from_micros(self.vote_us.load(Ordering::Acquire));
-        (FSYNCS * fsync).min(TIME_MAX)
+        let majority = Duration::from_micros(self.majority_us.load(Ordering::Relaxed));
+        (FSYNCS * fsync).min(TIME_MAX).max(FSYNCS * majority)
+    }
+
+    /// Records what a write takes on a majority of the voters. If they have become faster, this shortens the current
+    /// suspension, which could otherwise outlast a long stall several times over.
+    pub(crate) fn set_majority_delay(&self, delay: Duration) {
+        let delay_us = delay.as_micros() as u64;
+        if self.majority_us.swap(delay_us, Ordering::Relaxed) > delay_us {
+            let latest = Instant::now() + self.time();
+            self.change(|suspension| suspension.until = suspension.until.map(|until| until.min(latest)));
+        }
     }
 
     /// Awaits and times the write of a vote. `is_elected` says that the vote is for an established leader, so that no

@@ -38,6 +38,7 @@ use self::snapshot_transfer::IncomingSnapshot;
 use self::state_machine::View;
 use self::types::{Raft, RaftId, node_of, raft_id};
 use crate::controller::proposals::Proposals;
+use crate::delays::DelayTable;
 use crate::exclusion::Links;
 use crate::lease::granter::Granter;
 use crate::lease::holder::Holder;
@@ -69,6 +70,7 @@ pub(crate) struct RaftNode {
     pub(crate) granter: Granter,
     pub(crate) liveness: Liveness,
     pub(crate) links: Links,
+    pub(crate) delays: DelayTable,
     pub(crate) election: Arc<Election>,
     pub(crate) incoming_snapshot: IncomingSnapshot,
     pub(crate) read_index: ReadIndex,

@@ -24,7 +24,7 @@ pub(crate) async fn watch_pauses(raft_node: Arc<RaftNode>) {
         raft_node.raft_clock.now();
         backoff.record_delay(pause, tolerated);
         backoff.relax();
-        if pause > tolerated || backoff.factor() == 1 {
+        if pause > tolerated || backoff.symptoms_factor() == 1 {
             raft_node.holder.self_check().set_starved(pause > tolerated);
         }
         // A backoff slows the Raft clock, and with it openraft's heartbeats. Send extra ones, or a follower whose clock

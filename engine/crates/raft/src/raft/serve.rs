@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_metadata::state::Incarnation;
 use walrus_peer::control::Incoming;
@@ -14,6 +14,7 @@ use walrus_peer::handshake::{Hello, Purpose};
 use super::messages::{Appended, RaftFailure, SnapshotChunk};
 use super::types::TypeConfig;
 use super::{RaftNode, flow_control};
+use crate::lease::from_ms;
 use crate::rpc::{Rejection, Reply, Request};
 
 /// Timeout for handling a peer's request. The peer has retried by then, and with a full disk Raft may not respond for
@@ -99,11 +100,15 @@ impl RaftNode {
                 self.start_election().await;
                 Reply::Elect
             }
-            // A stalled node fails probes on purpose. Otherwise a voter would count it towards the working majority
+            // A stalled node refuses probes on purpose. Otherwise a voter would count it towards the working majority
             // that must remain when the voter excludes another node.
             Request::Probe(_) if self.holder.self_check().is_stalled() => Reply::Bad("this node is stalled".into()),
             Request::Probe(text) => Reply::Probe(text),
             Request::Links { failing } => Reply::Links { is_excluded: self.links.record_report(sender, failing) },
+            Request::Delays { own, majority_ms } => {
+                self.delays.record(sender.node_id, own, from_ms(majority_ms), Instant::now());
+                Reply::Delays(self.delays.own())
+            }
             Request::Addresses => Reply::Addresses(self.addresses_of_others()),
             Request::Join { node_id, info } => {
                 self.admit_node(node_id, info).await.unwrap_or_else(|rejection| Reply::Join(Err(rejection)))

@@ -383,7 +383,7 @@ impl<O: PendingResponses> Channel<O> {
         &mut self,
         mut attempt: impl FnMut(&ConnectionMemory) -> Result<T, E>,
     ) -> Result<Result<T, E>, Close> {
-        let deadline = Instant::now() + self.broker.context.config.request_timeout();
+        let deadline = Instant::now() + self.broker.context.request_timeout();
         loop {
             let result = attempt(&self.memory);
             if result.is_ok() || Instant::now() >= deadline || self.broker.context.shutdown.is_stopping() {

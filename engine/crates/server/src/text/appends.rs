@@ -97,7 +97,7 @@ impl Connection {
         slices: &[&[u8]],
         batch: &mut Batch,
     ) -> Result<(), Close> {
-        let mut router = AppendRouter::new(self.channel.broker.context.config.request_timeout());
+        let mut router = AppendRouter::new(self.channel.broker.context.request_timeout());
         for index in group..self.writes.groups() {
             let records = &slices[self.writes.range(index)];
             let records = if index == group { &records[taken..] } else { records };
@@ -157,7 +157,7 @@ impl Connection {
         records: Records<'_>,
     ) -> Result<(), Close> {
         let slices: Vec<&[u8]> = records.iter().collect();
-        let mut router = AppendRouter::new(self.channel.broker.context.config.request_timeout());
+        let mut router = AppendRouter::new(self.channel.broker.context.request_timeout());
         router.add_atomic(partition, &slices);
         let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
         self.channel.send_while(Box::pin(router.store(&broker, &session))).await?;

@@ -135,7 +135,7 @@ impl Connection {
         // because the client's locks keep running out during it.
         let rate = self.channel.meter.rate(QuotaKind::Consume).map_or(u64::MAX, NonZeroU64::get);
         let max_bytes = fetch_bytes(&self.channel.broker, Some(rate.min(DEFAULT_FETCH_BYTES)));
-        let leader_deadline = Instant::now() + self.channel.broker.context.config.request_timeout();
+        let leader_deadline = Instant::now() + self.channel.broker.context.request_timeout();
         let mut memory = ReplyMemory::default();
         loop {
             let taking = Box::pin(worker.take(take.topic, take.max_records, max_bytes));

@@ -83,6 +83,11 @@ impl Health {
         self.throttle.is_stalled(now) || cached || synced
     }
 
+    /// Returns how long writes have waited without progress, as of a call of [`Health::is_stalled`] with the same time.
+    pub fn longest_wait(&self, now: clock::Instant) -> Duration {
+        self.cached.longest_wait(now).max(self.synced.longest_wait(now)).max(self.throttle.longest_wait(now))
+    }
+
     /// Returns the page-cache data that has not reached the device, in bytes.
     pub fn backlog_bytes(&self) -> u64 {
         self.throttle.backlog_bytes()

@@ -86,6 +86,12 @@ impl StallDetector {
         waited >= timeout.min(STALL_TIMEOUT_MAX)
     }
 
+    /// Returns how long the operations in flight have waited without progress. Call [`Self::is_stalled`] with the same
+    /// time first, because only that looks for progress.
+    pub fn longest_wait(&self, now: Instant) -> Duration {
+        now.since(self.seen.lock().moved)
+    }
+
     /// Returns for how long operations have been in flight without any of them completing.
     pub(crate) fn time_without_progress(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
@@ -139,6 +145,7 @@ mod tests {
         let hanging = stall_detector.begin();
         assert!(!poll(&stall_detector, 5000, 6000));
         assert!(poll(&stall_detector, 6000, 6000 + 2 * POLL_MS), "no operation has completed for a second");
+        assert_eq!(stall_detector.longest_wait(at(6100)), Duration::from_millis(1100));
         let behind = stall_detector.begin();
         assert!(poll(&stall_detector, 6200, 9000));
         drop(hanging);

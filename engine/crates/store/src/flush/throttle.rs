@@ -189,6 +189,11 @@ impl WritebackThrottle {
     pub(crate) fn is_stalled(&self, now: clock::Instant) -> bool {
         self.writeback.time_without_progress(now) >= STALL_TIMEOUT && self.is_full()
     }
+
+    /// Returns how long writeback has made no progress, or zero unless writers wait for it.
+    pub(crate) fn longest_wait(&self, now: clock::Instant) -> Duration {
+        if self.is_full() { self.writeback.longest_wait(now) } else { Duration::ZERO }
+    }
 }
 
 /// Returns the next `limit` for a backlog of `own` bytes, when other processes leave `available` bytes of the kernel's

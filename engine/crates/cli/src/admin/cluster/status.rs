@@ -159,7 +159,8 @@ fn without_majority(own: &NodeStatus) -> ClusterReport {
     let mut member = Member { node_id, ..Member::default() };
     nodes::update(&mut member, None, Some(own));
     let level = Level(own.broker.feature_level as u32);
-    ClusterReport { node_id, stale: true, level, nodes: vec![member], ..ClusterReport::default() }
+    let slow_nodes = own.broker.slow_nodes.clone();
+    ClusterReport { node_id, stale: true, level, nodes: vec![member], slow_nodes, ..ClusterReport::default() }
 }
 
 fn impaired(partitions: &Partitions) -> ImpairedPartitions {
@@ -205,6 +206,8 @@ fn ask_nodes(session: &Session, members: &mut [Member], own: &NodeStatus) -> Res
 /// Returns what the table shows for a node with this problem, if the problem keeps it from taking partitions.
 pub(super) fn node_state(kind: ProblemKind) -> Option<&'static str> {
     match kind {
+        ProblemKind::DiskSlow => Some("disk-slow"),
+        ProblemKind::ThreadsStuck => Some("stuck"),
         ProblemKind::NodeDown => Some("down"),
         ProblemKind::NodeExcluded => Some("excluded"),
         ProblemKind::NodeUnreachable => Some("unreachable"),

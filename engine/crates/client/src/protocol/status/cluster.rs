@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::level::Level;
-use walrus_common::types::NodeId;
+use walrus_common::types::{Delays, NodeId};
 
 use super::{Condition, NodeReport};
 
@@ -24,6 +24,12 @@ pub struct ClusterReport {
     pub half_open: bool,
     /// The members, by id.
     pub nodes: Vec<Member>,
+    /// The nodes with a slow disk or stuck request threads. This is current even if the report is stale.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub slow_nodes: Vec<(NodeId, Delays)>,
+    /// The failing links of the excluded nodes, each with the excluded end first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failing_links: Vec<(NodeId, NodeId)>,
     /// `None` in the reply of 0.3.0.
     pub partitions: Option<ImpairedPartitions>,
 }

@@ -68,6 +68,10 @@ problem_kinds! {
     WritesFailing = "writes_failing", Critical, "runbooks.md#a-partition-cannot-be-written";
     /// Ends when the records return, or an operator accepts their loss.
     CoordinatorDamaged = "coordinator_damaged", Critical, "transactions.md#lost-coordinator-state";
+    /// Ends when writes to the disk complete in time.
+    DiskSlow = "disk_slow", Warning, "runbooks.md#a-disk-is-slow";
+    /// Ends when the request threads start tasks in time.
+    ThreadsStuck = "threads_stuck", Warning, "runbooks.md#request-threads-are-stuck";
     /// Ends when the node returns, or has been removed.
     NodeDown = "node_down", Warning, "runbooks.md#a-node-is-down";
     /// Ends when the links of the node work again.

@@ -10,6 +10,8 @@ use crate::state::PartitionInfo;
 pub struct Totals {
     leaders: SmallMap<NodeId, usize>,
     replicas: SmallMap<NodeId, usize>,
+    /// The segments that have no other replica.
+    sole_replicas: SmallMap<NodeId, usize>,
     segments: usize,
     cursors: usize,
 }
@@ -23,6 +25,11 @@ impl Totals {
     /// Returns the number of segments that have the node in their replica set.
     pub fn replicas_on(&self, node_id: NodeId) -> usize {
         self.replicas.get(&node_id).copied().unwrap_or(0)
+    }
+
+    /// Returns true if the node holds the only replica of some segment.
+    pub fn has_sole_replica(&self, node_id: NodeId) -> bool {
+        self.sole_replicas.contains_key(&node_id)
     }
 
     pub fn segments(&self) -> usize {
@@ -63,6 +70,9 @@ impl Totals {
         }
         for (example, segments) in partition.segments.replica_sets() {
             example.replicas.iter().for_each(|replica| change_node(&mut self.replicas, replica.node_id, segments));
+            if let [only] = &example.replicas[..] {
+                change_node(&mut self.sole_replicas, only.node_id, segments);
+            }
         }
     }
 }

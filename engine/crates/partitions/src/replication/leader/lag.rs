@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::collections::SmallMap;
 use walrus_common::types::{NodeId, SegmentUid};
+use walrus_peer::backoff::Backoff;
 use walrus_store::Segment;
 
 use super::{FollowerState, LedSegment, LedSegments, ReplicaProgress, SOON_BYTES};
@@ -67,14 +68,14 @@ impl LedSegments {
     /// A node that is late in one segment counts as late in all, because they share its network link and its disk. If
     /// lateness were tracked per segment, every rollover would reset it, and a follower that is always behind might
     /// never be reported.
-    pub(crate) fn find_late_followers(&self, now: Instant) {
+    pub(crate) fn find_late_followers(&self, now: Instant, backoff: &Backoff) {
         let queues = self.queues.0.lock().clone();
         for (node_id, queue) in queues.into_iter().filter(|(_, queue)| queue.disconnected_for().is_none()) {
             let listed = queue.may_lag.lock().clone();
             let segments = listed.into_iter().filter_map(|uid| self.get(uid));
             let behind = segments.filter(|(_, leading)| !leading.unlist_if_caught_up(node_id));
             let longest = behind.map(|(_, leading)| leading.time_behind(node_id, now)).max();
-            queue.is_late.store(longest >= Some(LATE_AFTER), Ordering::Relaxed);
+            queue.is_late.store(longest >= Some(backoff.scale(LATE_AFTER)), Ordering::Relaxed);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Tests of the leader's progress tracking and commit decisions.
 
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
+use walrus_peer::backoff::Backoff;
 use walrus_store::disk::faulty::{Fault, FaultDisk};
 use walrus_store::{SegmentSpec, SplitPolicy, Store, StoreConfig};
 
@@ -174,14 +175,14 @@ async fn late_after(share: f64) -> Option<u64> {
         segment.try_append(&[&b"x"[..]; 10], SplitPolicy::AllOrNone).unwrap();
         segment.wait_local_end_blocking(10 * second).unwrap();
         leading.on_acknowledged(segment, NodeId(2), ((10 * second - 1) as f64 * share) as u64);
-        segments.find_late_followers(start + Duration::from_secs(second));
+        segments.find_late_followers(start + Duration::from_secs(second), &Backoff::default());
         !segments.lagging().1.is_empty()
     })?;
     leading.on_acknowledged(segment, NodeId(2), 10 * late);
-    segments.find_late_followers(start + Duration::from_secs(late + 1));
+    segments.find_late_followers(start + Duration::from_secs(late + 1), &Backoff::default());
     segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
     segment.wait_local_end_blocking(10 * late + 1).unwrap();
-    segments.find_late_followers(start + 10 * lag::LATE_AFTER);
+    segments.find_late_followers(start + 10 * lag::LATE_AFTER, &Backoff::default());
     assert!(leading.lagging(segment).is_empty(), "it has caught up, and the time starts again");
     Some(late)
 }

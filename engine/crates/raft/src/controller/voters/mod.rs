@@ -131,7 +131,11 @@ async fn take(raft_node: &RaftNode, step: Step) {
                 sleep(RETRY).await;
             }
             // `true` retains demoted voters as learners.
-            let changed = timeout(CHANGE_TIMEOUT, raft_node.raft.change_membership(change, true)).await;
+            let changed = timeout(
+                raft_node.peers.backoff().scale(CHANGE_TIMEOUT),
+                raft_node.raft.change_membership(change, true),
+            )
+            .await;
             if !matches!(changed, Ok(Ok(_))) {
                 sleep(RETRY).await;
             }
@@ -154,7 +158,9 @@ fn next_step(raft_node: &RaftNode) -> Option<Step> {
     }
     let now = raft_node.clock.now();
     let leases = raft_node.leases(now);
-    let has_failed = |node_id| raft_node.granter.time_without_lease(node_id, now) >= FAILED_AFTER;
+    let has_failed = |node_id| {
+        raft_node.granter.time_without_lease(node_id, now) >= raft_node.peers.backoff().scale_by_symptoms(FAILED_AFTER)
+    };
     raft_node.view.read(|state| plan(state, &metrics, &leases, has_failed))
 }
 

@@ -17,6 +17,7 @@ mod writer;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -107,6 +108,11 @@ impl RaftLog {
     /// Returns true if a write is in progress and none completes. See [`StallDetector::is_stalled`].
     pub(crate) fn is_stalled(&self, now: Instant, backlog_bytes: u64) -> bool {
         self.shared.writes.is_stalled(now, backlog_bytes)
+    }
+
+    /// See [`StallDetector::longest_wait`].
+    pub(crate) fn longest_wait(&self, now: Instant) -> Duration {
+        self.shared.writes.longest_wait(now)
     }
 
     /// Returns the index of the last entry, or 0.

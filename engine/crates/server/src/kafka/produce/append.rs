@@ -220,7 +220,7 @@ impl Connection {
     }
 
     fn is_past_leader_deadline(&mut self) -> bool {
-        let limit = self.channel.broker.context.config.request_timeout();
+        let limit = self.channel.broker.context.request_timeout();
         self.leader_deadline.is_over(Instant::now(), limit)
     }
 

@@ -69,7 +69,7 @@ impl Connection {
         version: i16,
     ) -> Result<PartitionAppend, Close> {
         let broker = Arc::clone(&self.channel.broker);
-        let limit = broker.context.config.request_timeout();
+        let limit = broker.context.request_timeout();
         // Do not forward the batch of an idempotent producer. The guards that keep its batches in order work only on a
         // direct connection to the leader.
         let may_forward = kafka::Header::read(batch).is_some_and(|header| header.sequence.is_none());
@@ -124,7 +124,7 @@ impl Connection {
         }
         self.channel.drain_and_send().await?;
         // With TLS this writes to the socket, and waits if the client has stopped reading.
-        let limit = self.channel.broker.context.config.request_timeout();
+        let limit = self.channel.broker.context.request_timeout();
         Ok(timeout(limit, self.channel.stream.shutdown()).await.map_err(|_| Close::Deadline)??)
     }
 }

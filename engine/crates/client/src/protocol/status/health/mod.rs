@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use serde::Serialize;
 use walrus_common::collections::SortCold;
-use walrus_common::types::{NodeId, split_partition};
+use walrus_common::types::{Delays, NodeId, split_partition};
 
 use super::{
     Affected, ClusterReport, Contact, FailingRequest, ImpairedPartitions, Member, NodeReport, Problem, ProblemKind,
@@ -21,10 +21,6 @@ pub const HALF_OPEN_NOTICE: &str = "is STILL OPEN to anyone who can connect; to 
 
 /// What is said about a node with a [problem of tiered storage](NodeReport::tiering_problem), after "node N".
 pub const TIERING_NOTICE: &str = "cannot use remote storage";
-
-/// What is said about an [excluded](Member::excluded) node, after "node N".
-const EXCLUSION_NOTICE: &str = "runs, but is excluded because its links to other nodes fail; check the firewall, the \
-                                MTU and the bandwidth between the peer ports";
 
 /// An open transaction is a problem after this long. Kafka would have aborted it after 15 minutes.
 const STALLED_MINUTES: u64 = 20;
@@ -64,20 +60,28 @@ impl Health {
 /// Returns the problems of a cluster, the most severe first.
 pub fn problems(cluster: &ClusterReport) -> Vec<Problem> {
     let mut all = Vec::new();
+    cluster.slow_nodes.iter().for_each(|(id, delays)| check_delays(*id, *delays, &mut all));
     if cluster.stale {
         let voters: Vec<String> = cluster.voters.iter().map(ToString::to_string).collect();
-        let text = format!(
-            "cannot reach a majority of the voters ({}); start the nodes that are down, and check the network between \
-             them",
-            voters.join(",")
-        );
+        let voters = voters.join(",");
+        let text = if cluster.slow_nodes.is_empty() {
+            format!(
+                "cannot reach a majority of the voters ({voters}); start the nodes that are down, and check the \
+                 network between them"
+            )
+        } else {
+            format!(
+                "has no lease from a majority of the voters ({voters}); start any nodes that are down, and attend to \
+                 the slow ones"
+            )
+        };
         all.push(of_node(ProblemKind::NoMajority, cluster.node_id, &text));
         // The node's view of the others is out of date, and the missing majority is the reason why it is not ready.
         if let Some(own) = cluster.node(cluster.node_id).and_then(Member::report) {
             check_report(cluster.node_id, own, &mut all);
         }
     } else {
-        cluster.nodes.iter().for_each(|member| check_member(member, &mut all));
+        cluster.nodes.iter().for_each(|member| check_member(cluster, member, &mut all));
         cluster.partitions.iter().for_each(|partitions| check_partitions(partitions, &mut all));
         if let Some(level) = cluster.nodes.iter().map(|it| it.max_level).min().filter(|level| *level > cluster.level) {
             let text = format!("all nodes support level {level}; `cluster upgrade` enables its features");
@@ -91,14 +95,48 @@ pub fn problems(cluster: &ClusterReport) -> Vec<Problem> {
     all
 }
 
-fn check_member(member: &Member, all: &mut Vec<Problem>) {
+fn check_delays(id: NodeId, Delays { disk_ms, threads_ms }: Delays, all: &mut Vec<Problem>) {
+    let seconds = |ms| f64::from(ms) / 1000.0;
+    if disk_ms > 0 {
+        let text = format!(
+            "has a slow disk, on which a write has waited {:.1} s; check the device and its load",
+            seconds(disk_ms)
+        );
+        all.push(of_node(ProblemKind::DiskSlow, id, &text));
+    }
+    if threads_ms > 0 {
+        let text = format!(
+            "has request threads that have been stuck for {:.1} s; check its CPU and memory",
+            seconds(threads_ms)
+        );
+        all.push(of_node(ProblemKind::ThreadsStuck, id, &text));
+    }
+}
+
+/// Says why a node is excluded. The text follows "node N".
+fn exclusion_notice(cluster: &ClusterReport, id: NodeId) -> String {
+    let own_links = cluster.failing_links.iter().filter(|(end, _)| *end == id);
+    let others: Vec<String> = own_links.map(|(_, other)| other.to_string()).collect();
+    let cause = match &others[..] {
+        [] => "links to other nodes fail".to_owned(),
+        [other] => format!("link to node {other} fails"),
+        _ => format!("links to nodes {} fail", others.join(",")),
+    };
+    format!(
+        "runs, but is excluded because its {cause}; check the firewall, the MTU and the bandwidth between the peer ports"
+    )
+}
+
+fn check_member(cluster: &ClusterReport, member: &Member, all: &mut Vec<Problem>) {
     let id = member.node_id;
     let mut add = |kind, text: &str| all.push(of_node(kind, id, text));
     if member.leaving {
         add(ProblemKind::NodeLeaving, &format!("is being removed; `cluster decommission {id}` shows the progress"));
     }
     match &member.contact {
-        _ if member.excluded => add(ProblemKind::NodeExcluded, EXCLUSION_NOTICE),
+        _ if member.excluded => add(ProblemKind::NodeExcluded, &exclusion_notice(cluster, id)),
+        // The node has just reported its delays, so it runs and can be reached. They explain why it does not answer.
+        _ if cluster.slow_nodes.iter().any(|(slow, _)| *slow == id) => {}
         Contact::Down => add(
             ProblemKind::NodeDown,
             "is down or cut off; start it, check its network, or remove it with `cluster decommission`",

@@ -59,6 +59,8 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
         (Kind::ReadsFailing, Unavailable, fails(RequestKind::Read)),
         (Kind::WritesFailing, Unavailable, fails(RequestKind::Write)),
         (Kind::CoordinatorDamaged, Unavailable, with_report(|it| it.damaged_coordinators = 1)),
+        (Kind::DiskSlow, Degraded, cluster(|it| stall(it, Delays { disk_ms: 1500, threads_ms: 0 }))),
+        (Kind::ThreadsStuck, Degraded, cluster(|it| stall(it, Delays { disk_ms: 0, threads_ms: 2000 }))),
         (Kind::NodeDown, Degraded, cluster(|it| it.nodes[1].contact = Contact::Down)),
         (Kind::NodeExcluded, Degraded, cluster(|it| it.nodes[1].excluded = true)),
         (Kind::NodeSilent, Degraded, cluster(|it| it.nodes[1].contact = Contact::Silent)),
@@ -86,6 +88,34 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
             serde_json::json!([kind, kind.severity()]),
             serde_json::json!([kind.name(), kind.severity().name()])
         );
+    }
+}
+
+/// Makes the second node give up its lease, after which the others count it as unreachable.
+fn stall(cluster: &mut ClusterReport, delays: Delays) {
+    cluster.slow_nodes.push((cluster.nodes[1].node_id, delays));
+    cluster.nodes[1].contact = Contact::Down;
+}
+
+#[test]
+fn a_node_without_a_lease_names_a_slow_disk_and_not_the_network() {
+    let found = problems(&cluster(|it| {
+        it.stale = true;
+        stall(it, Delays { disk_ms: 1500, threads_ms: 0 });
+    }));
+    assert_eq!(found.iter().map(|it| it.kind).collect::<Vec<_>>(), [ProblemKind::NoMajority, ProblemKind::DiskSlow]);
+    assert!(found[1].text.contains("1.5 s") && found.iter().all(|it| !it.text.contains("network")), "{found:?}");
+}
+
+#[test]
+fn an_exclusion_names_both_ends_of_its_links() {
+    for (others, cause) in [(&[7][..], "link to node 7 fails"), (&[7, 8], "links to nodes 7,8 fail")] {
+        let found = problems(&cluster(|it| {
+            it.nodes[1].excluded = true;
+            it.failing_links = others.iter().map(|other| (it.nodes[1].node_id, NodeId(*other))).collect();
+            it.failing_links.push((NodeId(5), NodeId(6)));
+        }));
+        assert!(found[0].text.contains(cause), "{found:?}");
     }
 }
 

@@ -46,7 +46,11 @@ fn cluster_json() {
 fn rpc_requests() {
     // Commands and log entries have their own fixtures.
     golden::check_except::<Request>(
-        concat!(include_str!("level1/requests.json"), include_str!("level4/requests.json")),
+        concat!(
+            include_str!("level1/requests.json"),
+            include_str!("level4/requests.json"),
+            include_str!("level5/requests.json")
+        ),
         &["CreateTopic", "Blank"],
     );
 }
@@ -60,7 +64,8 @@ fn rpc_replies() {
             include_str!("level2/replies.json"),
             include_str!("level3/replies.json"),
             include_str!("level3/grant.json"),
-            include_str!("level4/replies.json")
+            include_str!("level4/replies.json"),
+            include_str!("level5/replies.json")
         ),
         &["Applied"],
     );
