@@ -16,6 +16,8 @@ use crate::results::{Results, RowGroup, RowKey};
 const WINS_NAMED: usize = 3;
 /// A caveat that applies to more cases than this names only their workloads.
 const CASES_NAMED: usize = 3;
+/// Below this factor, two medians can contradict the verdict if the machine's speed has drifted between the rounds.
+const SMALL_FACTOR: f64 = 1.5;
 /// Less stolen CPU time than this percentage is not worth a mention.
 const STEAL_MENTIONED_PCT: f64 = 2.0;
 
@@ -89,9 +91,12 @@ fn largest_by_category<'l>(lines: &[&'l Line]) -> Vec<&'l Line> {
     lines
 }
 
-/// Names lines with both of their values.
+/// Names lines with both of their values, or with their factor if it is small.
 fn examples(lines: &[&Line]) -> String {
     let example = |line: &&Line| {
+        if line.verdict().is_some() && line.factor() < SMALL_FACTOR {
+            return format!("“{}” (by a factor of {:.2})", line.label, line.factor());
+        }
         // Sizes can differ a hundredfold because of a setting, which would mislead without the note.
         let note = if line.is_size() && !line.note.is_empty() { format!("; {}", line.note) } else { String::new() };
         format!("“{}” ({} against {}{note})", line.label, line.brief(0), line.brief(1))
