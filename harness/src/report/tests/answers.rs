@@ -1,4 +1,4 @@
-//! Tests what a reader is told first: the sentences, the caveats, the chart of the whole result and the terminal. Also
+//! Tests what a reader learns first: the sentences, the caveats, the chart of the whole result and the terminal. Also
 //! tests the runs whose second column is a baseline or a control.
 
 use walrus_drivers::walrus::BASELINE;

@@ -15,7 +15,7 @@ pub(super) type Link = (NodeId, NodeId);
 /// What the cluster loses with a set of nodes. The fields are in order of importance.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Cost {
-    /// The nodes that hold the only replica of a segment, which nobody could read without them.
+    /// The nodes that hold the only replica of a segment, which no client could read without them.
     pub(super) sole_holders: usize,
     pub(super) voters: usize,
     /// The replicas of segments.
