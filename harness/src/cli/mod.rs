@@ -52,7 +52,7 @@ enum Command {
     #[command(after_help = RUN_EXIT_CODES)]
     Run {
         #[command(flatten)]
-        args: RunArgs,
+        args: Box<RunArgs>,
         /// Print the planned blocks and their estimated duration without running them.
         #[arg(long)]
         plan: bool,

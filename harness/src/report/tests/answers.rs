@@ -149,7 +149,7 @@ fn each_variant_is_compared_with_its_own_baseline_and_only_speed_decides() {
 #[test]
 fn a_regression_under_librdkafka_is_found() {
     let mut f = Fixture::default();
-    f.add(&crate::results::fixture::tail_row("typical", "walrus-kafka", "tuned", 20e3, 100e3), |_| {});
-    f.add(&crate::results::fixture::tail_row("typical", BASELINE, "tuned", 20e3, 10e3), |_| {});
+    f.add(&tail_row("typical", "walrus-kafka", "tuned", 20e3, 100e3), |_| {});
+    f.add(&tail_row("typical", BASELINE, "tuned", 20e3, 10e3), |_| {});
     assert_eq!(baseline::verdicts(&View::of(&load(&f))), [Some(Verdict::Worse)]);
 }
