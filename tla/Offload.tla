@@ -72,7 +72,7 @@ Init ==
     /\ sealed = 1 /\ local = 1 /\ kept = 1 /\ gaps = {} /\ rewritten = {} /\ compact = Compacted
     /\ steps = 0 /\ claim = "none" /\ current = None /\ beforeLoss = None
     /\ objects = {} /\ manifests = {} /\ damaged = {} /\ torn = {} /\ decayed = {}
-    /\ gone = {} /\ passes = {} /\ observed = [endedBelow |-> 0, manifest |-> None, beforeLoss |-> None]
+    /\ gone = {} /\ passes = {} /\ observed = [endedBelow |-> 0, manifest |-> None, beforeLoss |-> None, start |-> 0]
     /\ start = 1 /\ mapped = 0 /\ used = [attempts |-> 0, events |-> 0, sweeps |-> 0]
 
 ----------------------------------------------------------------------------
@@ -149,7 +149,7 @@ Installs(p) ==
 
 Observes ==
     /\ used.sweeps < MaxSweeps /\ used' = [used EXCEPT !.sweeps = @ + 1]
-    /\ observed' = [endedBelow |-> steps, manifest |-> current, beforeLoss |-> beforeLoss]
+    /\ observed' = [endedBelow |-> steps, manifest |-> current, beforeLoss |-> beforeLoss, start |-> First]
     /\ UNCHANGED <<chain, steps, claim, current, bucket, gone, passes>>
 
 HasEnded(version) == version < observed.endedBelow
@@ -163,6 +163,9 @@ Deletes ==
             HasEnded(m.version) /\ manifests' = manifests \ {m} /\ UNCHANGED objects
        \/ \E o \in objects \ (observed.manifest.named \cup observed.beforeLoss.named) :
             HasEnded(o.version) /\ ~IsSpare(o) /\ objects' = objects \ {o} /\ UNCHANGED manifests
+       \* A bucket may be too full for the next manifest at any time. Expired objects are then deleted first.
+       \/ \E o \in (objects \cap observed.manifest.named) \ observed.beforeLoss.named :
+            o.segment < observed.start /\ objects' = objects \ {o} /\ UNCHANGED manifests
     /\ UNCHANGED <<chain, steps, claim, current, damaged, torn, decayed, gone, passes, observed, used>>
 
 ----------------------------------------------------------------------------
@@ -278,9 +281,10 @@ GapsAreNecessary ==
 \* The log start offset that readers see neither skips a record nor brings a deleted one back.
 StartIsExact == First = start
 
-\* B2: the sweeper deletes nothing that the current manifest names, or one from before a loss. An older upload that
-\* replaces a destroyed object may be due for deletion already.
-NamedExist == \A m \in {current, beforeLoss} \ {None} : m \in manifests /\ SegmentsOf(m.named \ objects) \subseteq decayed
+\* B2: the sweeper deletes no retained segment that the current manifest names, or one from before a loss. An older
+\* upload that replaces a destroyed object may be due for deletion already.
+NamedExist == \A m \in {current, beforeLoss} \ {None} :
+    m \in manifests /\ SegmentsOf(m.named \ objects) \subseteq decayed \cup 1..(start - 1)
 
 \* Compaction replaces files oldest first. Any other mix could hold a value without the tombstone that deletes it.
 AreOfOneChain(files) == \A a, b \in files : a.segment < b.segment /\ b.isRewritten => a.isRewritten

@@ -176,6 +176,14 @@ groups:
           summary: "A sealed segment on {{ $labels.instance }} is not offloaded after {{ $value | humanizeDuration }}."
           runbook: docs/runbooks.md#data-is-not-offloaded
 
+      - alert: WalrusJobFailing
+        expr: walrus_problems{kind="job_failing"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A background job on {{ $labels.instance }} keeps failing; see `walrus-cli cluster status`."
+          runbook: docs/runbooks.md#a-background-job-keeps-failing
+
       - alert: WalrusOffloadFailing
         expr: walrus_problems{kind="offload_failing"} > 0
         for: 5m

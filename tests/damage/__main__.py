@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from scripts.local_cluster import Problem
-from tests.damage import table
+from tests.damage import bad_disk, bad_sectors, table
 from tests.damage.fixture import Fixture
 from tests.damage.kinds import DAMAGES, KINDS, unknown_files
 from tests.damage.nodes import Cluster
@@ -25,6 +25,8 @@ from tests.support import option_parser, run_main
 QUICK = (r"one node, clean stop: (open segment: empty|sealed segment: (one bit|missing)|compacted segment: one bit"
          r"|manifest: missing|object of an evicted segment: truncated|fences: missing|metadata/log: older)"
          r"|three nodes, crash: (open segment: zeroed|sealed segment: truncated|manifest: older|metadata/log: older)")
+# The number of nodes in each run with real bad sectors.
+BAD_SECTORS = {"one node: bad sectors": 1, "three nodes: bad sectors": 3}
 
 
 def name_of(setup: Setup, kind, how: str) -> str:
@@ -53,6 +55,20 @@ def run_cells(options: argparse.Namespace, setup: Setup, cells: list, results: d
             print(f"[{len(results)}/{total}] {name}: {table.describe(result)} ({time.monotonic() - started:.0f} s)", flush=True)
 
 
+def run_bad_sectors(options: argparse.Namespace, name: str) -> bool:
+    """Returns false if a rule is broken."""
+    if not bad_disk.is_supported():
+        print(f"SKIPPED: {name}: it needs root, FUSE and loop devices")
+        return True
+    try:
+        bad_sectors.run(options.walrus, BAD_SECTORS[name], options.work / "logs" / re.sub(r"\W+", "-", name))
+    except Problem as broken:
+        print(f"{name}: BROKEN: {broken}", flush=True)
+        return False
+    print(f"{name}: ok in {len(bad_sectors.TOPICS)} places", flush=True)
+    return True
+
+
 def main() -> int:
     parser = option_parser(__doc__)
     selection = parser.add_mutually_exclusive_group()
@@ -65,8 +81,10 @@ def main() -> int:
     combinations = [(kind, how) for kind in KINDS for how in DAMAGES if not {"", how} & kind.left_out.keys()]
     cells = {setup: [cell for cell in combinations if re.search(options.only, name_of(setup, *cell))] for setup in SETUPS}
     results, total = {}, sum(map(len, cells.values()))
-    if not total:
+    sector_runs = [name for name in BAD_SECTORS if re.search(options.only, name)]
+    if not total and not sector_runs:
         parser.error("--only matches no cell; their names are like `one node, crash: journal: one bit`")
+    sectors_pass = all([run_bad_sectors(options, name) for name in sector_runs])
     with ThreadPoolExecutor(len(SETUPS) * options.jobs) as pool:
         runs = [pool.submit(run_cells, options, setup, cells[setup], results, total)
                 for setup in SETUPS for _ in range(min(options.jobs, len(cells[setup])))]
@@ -78,7 +96,7 @@ def main() -> int:
         print(f"  {setup.name}: {kind}: {how}: {results[setup, kind, how]}")
     if options.update_docs:
         table.write(ROOT / "docs/damage.md", results)
-    return bool(broken)
+    return bool(broken) or not sectors_pass
 
 
 if __name__ == "__main__":

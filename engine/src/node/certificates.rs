@@ -1,11 +1,11 @@
 //! Reloads the node's certificates when their files change, and warns before they expire.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 use walrus_broker::Broker;
 use walrus_common::platform::exec;
+use walrus_context::jobs::{BoxFuture, Job, JobResult, Outcome, Pace};
 use walrus_security::tls::{Expiry, Tls};
 
 /// Interval at which the files are checked for changes. Polling also notices when Kubernetes updates them by swapping a
@@ -15,35 +15,39 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_PERIOD: Duration = Duration::from_hours(14 * 24);
 const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 
-/// Runs until the node stops. Returns at once in open mode.
-pub(super) async fn run(broker: Arc<Broker>) {
-    let Some(security) = &broker.security else { return };
-    tokio::select! {
-        () = broker.context.shutdown.stopped() => {}
-        () = watch(&security.tls) => {}
+pub(super) struct CertificatesJob {
+    /// `None` in open mode.
+    tls: Option<Tls>,
+    next_warning: Instant,
+}
+
+impl CertificatesJob {
+    pub(super) fn new(broker: &Broker) -> Self {
+        let tls = broker.security.as_ref().map(|security| security.tls.clone());
+        CertificatesJob { tls, next_warning: Instant::now() }
     }
 }
 
-async fn watch(tls: &Tls) {
-    let mut next_warning = Instant::now();
-    loop {
-        if Instant::now() >= next_warning {
-            tls.expiries().into_iter().for_each(warn_of_expiry);
-            next_warning = Instant::now() + WARNING_INTERVAL;
-        }
-        tokio::time::sleep(RELOAD_INTERVAL).await;
-        let tls = tls.clone();
-        match exec::spawn_blocking(move || tls.reload()).await {
-            Ok(Ok(true)) => {
-                tracing::info!("reloaded the certificates");
-                next_warning = Instant::now();
+impl Job for CertificatesJob {
+    fn pace(&self) -> Pace {
+        Pace::every(RELOAD_INTERVAL, 1).without_delay()
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        Box::pin(async move {
+            let Some(tls) = self.tls.clone() else { return Ok(Outcome::Done) };
+            if Instant::now() >= self.next_warning {
+                tls.expiries().into_iter().for_each(warn_of_expiry);
+                self.next_warning = Instant::now() + WARNING_INTERVAL;
             }
-            Ok(Ok(false)) => {}
-            Ok(Err(error)) => {
-                tracing::error!(%error, "failed to reload the certificates; the old ones of these files stay in use");
+            let reloaded = exec::spawn_blocking(move || tls.reload()).await?;
+            if !reloaded.map_err(|error| format!("{error}; the old ones of these files stay in use"))? {
+                return Ok(Outcome::Done);
             }
-            Err(_) => return,
-        }
+            tracing::info!("reloaded the certificates");
+            self.next_warning = Instant::now();
+            Ok(Outcome::Progressed)
+        })
     }
 }
 

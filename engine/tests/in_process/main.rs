@@ -6,6 +6,8 @@
 
 mod broker;
 mod coordinators;
+mod damage;
+mod jobs;
 mod lifecycle;
 mod nodes;
 mod partitions;

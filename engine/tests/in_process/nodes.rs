@@ -48,7 +48,7 @@ impl Running {
         Running::launch(config, Platform::default(), Some(bucket))
     }
 
-    fn launch(config: Config, platform: Platform, bucket: Option<Bucket>) -> Self {
+    pub fn launch(config: Config, platform: Platform, bucket: Option<Bucket>) -> Self {
         let runtime = Runtime::new().expect("a runtime");
         let node = runtime.block_on(Node::start_with_bucket(config, platform, bucket)).expect("the node starts");
         Running { node, runtime }
@@ -108,7 +108,7 @@ impl Running {
     }
 }
 
-fn config_in(dir: &Path) -> Config {
+pub fn config_in(dir: &Path) -> Config {
     Config {
         data_dir: dir.to_owned(),
         client_port: 0,

@@ -42,6 +42,9 @@ pub struct PartitionStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<RemoteStatus>,
     pub possible_loss: Vec<Loss>,
+    /// See [`PartitionInfo::aborted_by_loss`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aborted_by_loss: Vec<Loss>,
     pub losses: u64,
     pub cursors: BTreeMap<String, Offset>,
     pub settings: TopicConfig,
@@ -139,6 +142,7 @@ fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Parti
         bytes,
         remote: RemoteStatus::of(info),
         possible_loss: info.lost.clone(),
+        aborted_by_loss: info.aborted_by_loss.clone(),
         losses: info.losses,
         cursors: info.cursors.iter().map(|(group, cursor)| (group.clone(), cursor.offset)).collect_ordered(),
         settings: state.topic_of(info).config.effective(),

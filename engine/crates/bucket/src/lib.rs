@@ -185,6 +185,13 @@ impl Folder {
         Err(BucketError::Invalid(reason))
     }
 
+    /// Returns true if the store accepts another object of this size.
+    pub async fn has_room_for(&self, bytes: usize) -> Result<bool, BucketError> {
+        let key = format!("{}-room", self.probe_key());
+        let has_room = self.objects().put(&key, vec![0; bytes].into()).await.is_ok();
+        self.objects().delete(&key).await.map(|()| has_room)
+    }
+
     /// Returns the partitions that have objects, in ascending order.
     pub async fn partitions(&self) -> Result<Vec<PartitionId>, BucketError> {
         let names = self.objects().list(&self.cluster_id).await?;

@@ -39,6 +39,12 @@ impl Level {
     pub const REPLICATION_THROTTLES: Level = Level(5);
     /// Nodes tell each other how slow they are, and a lease grant names the links that fail.
     pub const DELAY_REPORTS: Level = Level(5);
+    /// A node's report can name any background job that keeps failing.
+    pub const JOB_REPORTS: Level = Level(5);
+    /// A gap may end a segment without shortening it, and the metadata lists the transactions that a gap has aborted.
+    pub const TRANSACTIONS_AT_GAPS: Level = Level(5);
+    /// A seal lists the producers of a segment that has few replicas.
+    pub const SEGMENT_PRODUCERS: Level = Level(5);
 }
 
 impl Default for Level {

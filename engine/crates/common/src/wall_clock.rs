@@ -8,7 +8,7 @@ const JUMP_MS: u64 = 1000;
 const STEADY_MS_MAX: u64 = 60_000;
 
 /// Detects jumps of the wall clock by comparing it with the monotonic clock.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct WallClock {
     /// The first reading of both clocks after the last jump.
     since: Option<(u64, Instant)>,

@@ -3,12 +3,13 @@
 //! [`Context`] holds the settings, the cluster's metadata, the lease and the connections to other nodes. The modules
 //! own the state that all clients draw on: [`budget`], [`memory`] and [`owners`] limit what they can hold, [`access`]
 //! decides what they may do, and [`metrics`] counts what they did. [`error`] is the error that both protocols
-//! translate, and [`shutdown`] stops the node's tasks in stages.
+//! translate, [`jobs`] runs the background work, and [`shutdown`] stops the node's tasks in stages.
 
 pub mod access;
 pub mod budget;
 pub mod connection_number;
 pub mod error;
+pub mod jobs;
 pub mod memory;
 pub mod metrics;
 mod owners;
@@ -23,6 +24,7 @@ use walrus_raft::Metadata;
 use walrus_raft::lease::Lease;
 
 use crate::connection_number::ConnectionCounter;
+use crate::jobs::Jobs;
 use crate::owners::Owners;
 use crate::shutdown::Shutdown;
 
@@ -40,6 +42,8 @@ pub struct Context {
     pub services: Services,
     /// Numbers the connections of clients.
     pub connections: ConnectionCounter,
+    /// Runs the background work.
+    pub jobs: Jobs,
     pub shutdown: Shutdown,
 }
 
@@ -51,10 +55,16 @@ impl Context {
             lease: metadata.lease(),
             peers: metadata.peers(),
             services: Services::new(metadata.peers()),
+            jobs: Jobs::new(metadata.clone()),
             metadata,
             connections: ConnectionCounter::default(),
             shutdown: Shutdown::default(),
         }
+    }
+
+    /// Returns `--monitor-check-ms`, the interval of most background jobs.
+    pub fn check_interval(&self) -> Duration {
+        Duration::from_millis(self.config.monitor_check_ms)
     }
 
     /// Returns the timeout for a request to another node, multiplied by the current [backoff](walrus_peer::backoff)

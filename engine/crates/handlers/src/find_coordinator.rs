@@ -77,3 +77,13 @@ fn coordinator_of(broker: &Arc<Broker>, listener: &str, key_type: i8, key: &str)
     let (host, port) = address.ok_or(Code::CoordinatorNotAvailable)?;
     Ok((broker_id(node_id), host, port))
 }
+
+/// Returns true if no node that a client can ask coordinates the internal partition with this `route`. `Metadata` omits
+/// unreachable nodes, so a client that asks all nodes for a list would not notice.
+pub(crate) fn lacks_coordinator(broker: &Broker, route: Route) -> bool {
+    match route {
+        Route::Wait => true,
+        Route::Node(node_id) => broker.context.metadata.unreachable_nodes().contains(&node_id),
+        Route::Here | Route::Deleted => false,
+    }
+}

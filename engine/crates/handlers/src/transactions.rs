@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use crate::find_coordinator::lacks_coordinator;
 use walrus_broker::{Broker, topics};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u64;
@@ -271,8 +272,13 @@ pub(crate) async fn list_transactions<'a>(
     };
     let listing = async {
         let mut listed = Vec::new();
-        // Include the partitions that have no leader, so that they fail the request. A partial list would be harmful:
-        // Flink aborts only the transactions that are listed, and would leave the others open.
+        // A partial list would be harmful: Flink aborts only the transactions that are listed, and would leave the
+        // others open.
+        if broker.transactions.all().iter().any(|it| it.route() != Route::Wait && lacks_coordinator(broker, it.route()))
+        {
+            return Err(TransactionError::NotCoordinator);
+        }
+        // Include the partitions that have no leader, so that they fail the request unless this node gets them.
         for coordinator in broker.transactions.all().iter().filter(|it| !matches!(it.route(), Route::Node(_))) {
             listed.extend(coordinator.list(&select).await?);
         }

@@ -21,7 +21,8 @@ use walrus_store::Boundary;
 use crate::tiering::copies;
 
 /// Records the loss of the records from the index `from` on, up to the next batch that a copy has. Returns that batch,
-/// or `None` if the segment now ends at `from`. `own` is the next intact batch of the caller's file.
+/// or `None` if the segment now ends at `from`. `own` is the next intact batch of the caller's file, or the end
+/// of that file if the segment is to keep its count.
 ///
 /// # Errors
 ///
@@ -42,6 +43,7 @@ pub(crate) async fn record(
     }
     found.push(copies::next_intact(log, uid, info.base_offset, from).await.map_err(io::Error::other)?);
     let next = found.into_iter().flatten().min().filter(|next| next.index < count);
+    let next = next.or(own.filter(|end| end.index == count));
     let replicas = info.replicas.clone();
     let command = match next {
         None => Command::RecordLoss { uid, replicas, count, left: from },

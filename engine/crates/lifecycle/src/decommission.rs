@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -12,7 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::types::{NodeId, SegmentUid};
+use walrus_common::types::NodeId;
+use walrus_context::jobs::{BoxFuture, Job, JobError, JobResult, Outcome, Pace};
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Command, PartitionIndex, PartitionInfo, Phase, Replica, SegmentInfo, State};
 use walrus_partitions::Log;
@@ -21,6 +23,10 @@ use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use walrus_peer::service::Purpose;
 use walrus_store::SegmentSpec;
 
+use crate::repair::Repairs;
+
+/// Interval between rounds.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of segments per round.
 const SEGMENTS_MAX: usize = 256;
 /// Maximum number of segments that are checked at a time: one for each connection that is kept open.
@@ -34,15 +40,42 @@ struct Departure {
     to: Vec<Replica>,
 }
 
-/// Runs one pass. `complete` holds the segments whose local replica is verified as complete, and `affected` keeps the
-/// partitions with a departing replica between the passes.
-pub(crate) async fn round(log: &Arc<Log>, complete: &HashSet<SegmentUid>, affected: &mut PartitionIndex) {
-    let departures = log.context().metadata.view(|state| plan(log, state, complete, affected));
-    let (slots, short) = (Semaphore::new(CHECKS_MAX), Mutex::default());
-    let checked = join_all(departures.into_iter().map(|departure| check(log, departure, &slots, &short))).await;
-    // Propose all changes concurrently, so that they share Raft entries. This runs within a round of repair, which
-    // would be held up for as long as a minute if each proposal waited for the previous commit.
-    join_all(checked.into_iter().flatten().map(|departure| propose(log, departure))).await;
+/// The job that removes departing nodes from replica sets.
+pub struct DecommissionJob {
+    repairs: Arc<Repairs>,
+    /// The partitions with a departing replica.
+    affected: PartitionIndex,
+}
+
+impl DecommissionJob {
+    pub fn new(repairs: Arc<Repairs>) -> Self {
+        DecommissionJob { repairs, affected: PartitionIndex::default() }
+    }
+}
+
+impl Job for DecommissionJob {
+    fn pace(&self) -> Pace {
+        Pace::every(INTERVAL, 1)
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        Box::pin(async move {
+            let log = self.repairs.log();
+            let departures = log.context().metadata.view(|state| plan(log, state, &self.repairs, &mut self.affected));
+            let slots = Semaphore::new(CHECKS_MAX);
+            let short = Mutex::default();
+            let checked = join_all(departures.into_iter().map(|departure| check(log, departure, &slots, &short))).await;
+            // Propose all changes concurrently, so that they share Raft entries.
+            let proposed = join_all(checked.into_iter().flatten().map(|departure| propose(log, departure))).await;
+            let count = proposed.len();
+            proposed.into_iter().collect::<Result<(), _>>()?;
+            match short.into_inner().into_iter().min() {
+                Some(node_id) if count == 0 => Err(format!("node {node_id} has not shown a complete replica").into()),
+                _ if count == SEGMENTS_MAX => Ok(Outcome::Progressed),
+                _ => Ok(Outcome::Done),
+            }
+        })
+    }
 }
 
 /// Returns the departure if the remaining replicas are complete. `short` holds the nodes that have failed a check in
@@ -59,20 +92,18 @@ async fn check(
         return None;
     }
     let Some(node_id) = first_that_lacks(log, spec, count, to).await else { return Some(departure) };
-    tracing::debug!(node = %node_id, segment = %spec.uid, "decommission is waiting for an incomplete replica");
     short.lock().insert(node_id);
     None
 }
 
-async fn propose(log: &Log, Departure { spec, from, to, .. }: Departure) {
+async fn propose(log: &Log, Departure { spec, from, to, .. }: Departure) -> Result<(), JobError> {
     let command =
         Command::SetReplicas { incarnation_id: log.context().metadata.incarnation_id(), uid: spec.uid, from, to };
-    if let Err(error) = log.context().metadata.propose(command).await {
-        tracing::debug!(segment = %spec.uid, %error, "failed to remove a departing node from the replica set");
-    }
+    log.context().metadata.propose(command).await?;
+    Ok(())
 }
 
-fn plan(log: &Log, state: &State, complete: &HashSet<SegmentUid>, affected: &mut PartitionIndex) -> Vec<Departure> {
+fn plan(log: &Log, state: &State, repairs: &Repairs, affected: &mut PartitionIndex) -> Vec<Departure> {
     if state.leaving.is_empty() {
         return Vec::new();
     }
@@ -81,7 +112,7 @@ fn plan(log: &Log, state: &State, complete: &HashSet<SegmentUid>, affected: &mut
     partitions
         .flat_map(|partition| partition.segments.iter().map(move |info| (partition, info)))
         .filter(|(_, info)| is_left(info))
-        .filter_map(|(partition, info)| departure(log, state, partition, info, complete))
+        .filter_map(|(partition, info)| departure(log, state, partition, info, repairs))
         .take(SEGMENTS_MAX)
         .collect()
 }
@@ -91,7 +122,7 @@ fn departure(
     state: &State,
     partition: &PartitionInfo,
     info: &SegmentInfo,
-    complete: &HashSet<SegmentUid>,
+    repairs: &Repairs,
 ) -> Option<Departure> {
     let Phase::Sealed { count, .. } = info.phase else { return None };
     let leaves = |replica: &Replica| state.leaving.contains(&replica.node_id);
@@ -100,7 +131,7 @@ fn departure(
     let asks = to.iter().map(|replica| replica.node_id).min() == Some(me);
     let config = &state.topic_of(partition).config;
     let spec = segment_spec(partition.id, config, info);
-    let due = to.len() >= state.target_replicas(config) && asks && complete.contains(&spec.uid);
+    let due = to.len() >= state.target_replicas(config) && asks && repairs.is_verified(spec.uid);
     due.then(|| Departure { spec, count, from: info.replicas.clone(), to })
 }
 

@@ -10,13 +10,13 @@
 //! ```
 //!
 //! This crate owns the decisions about whole segments. Each task compares the metadata with this node's `Log`, and then
-//! either proposes a metadata command or brings the local replicas in line. Its interface is mostly the `run` function
-//! of each task, which the node spawns. Rollover and compaction handle records, so they are in `walrus-partitions`.
+//! either proposes a metadata command or brings the local replicas in line. Its interface is mostly the
+//! [jobs](walrus_context::jobs) that the node runs. Rollover and compaction handle records, so they are in `walrus-partitions`.
 
 pub mod balancer;
 mod chain_update;
 mod data_loss;
-mod decommission;
+pub mod decommission;
 mod early_rollovers;
 pub mod readiness;
 pub mod reconciler;

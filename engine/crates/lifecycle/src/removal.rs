@@ -8,7 +8,11 @@
 //! - The metadata is checked at the time of deletion, not when the deletion was requested.
 //! - A replica that this node has proposed to add to a replica set is kept until the outcome is known.
 
+use std::sync::Arc;
+
+use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
+use walrus_context::jobs::{JobKind, JobResult, Outcome, Subject};
 use walrus_metadata::state::{Replica, State};
 use walrus_partitions::Log;
 use walrus_raft::CaughtUp;
@@ -16,7 +20,7 @@ use walrus_store::StoreError;
 
 /// Closes the local replicas of segments that are no longer needed here, and deletes their files if that is safe.
 /// Blocks.
-pub(crate) fn discard(log: &Log, uids: &[SegmentUid]) {
+pub(crate) fn discard(log: &Arc<Log>, uids: &[SegmentUid]) {
     for uid in uids.iter().filter(|uid| log.replicas().is_offered(**uid)) {
         // An offered replica is kept because a proposal to list it may still commit. Once the segment is gone, that
         // proposal can have no effect, so the protection can end.
@@ -49,7 +53,7 @@ pub(crate) fn discard(log: &Log, uids: &[SegmentUid]) {
 
 /// Deletes the files of segments that no longer exist or no longer have a replica here. Must run once at startup,
 /// before repair fetches replicas that the metadata does not list yet.
-pub fn remove_leftovers(log: &Log, caught_up: CaughtUp) -> Result<(), StoreError> {
+pub fn remove_leftovers(log: &Arc<Log>, caught_up: CaughtUp) -> Result<(), StoreError> {
     let me = log.local_replica();
     let mut leftovers = log.store().list()?;
     log.context().metadata.view(|state| leftovers.retain(|uid| is_leftover(state, *uid, me)));
@@ -59,18 +63,25 @@ pub fn remove_leftovers(log: &Log, caught_up: CaughtUp) -> Result<(), StoreError
     Ok(())
 }
 
-/// Deletes segment files. A failed deletion is retried at the next start.
-fn remove_files(log: &Log, segments: &[SegmentUid], _proof: CaughtUp) {
+/// Deletes segment files, and leaves those that cannot be deleted to the background job.
+fn remove_files(log: &Arc<Log>, segments: &[SegmentUid], _proof: CaughtUp) {
     for uid in segments {
         #[cfg(feature = "sim")]
         walrus_metadata::sim::replicas::removed(*uid, log.local_replica());
-        if let Err(error) = log.store().remove(*uid) {
-            tracing::warn!(
-                partition = %log.partitions().name_of(*uid), segment = %uid, %error,
-                "failed to remove a segment file"
-            );
+        if log.store().remove(*uid).is_err() {
+            log.context().jobs.submit(JobKind::Removal, Subject::Segment(*uid), (Arc::clone(log), *uid), remove_again);
         }
     }
+}
+
+async fn remove_again((log, uid): (Arc<Log>, SegmentUid)) -> JobResult {
+    // The segment may be on its way back to this node. The lock keeps a repair from opening the file after the check.
+    let _file = log.replicas().lock_file(uid).await;
+    let is_in_use = log.replicas().get(uid).is_some() || log.replicas().is_offered(uid);
+    if !is_in_use && log.context().metadata.view(|state| is_leftover(state, uid, log.local_replica())) {
+        exec::spawn_blocking(move || log.store().remove(uid)).await??;
+    }
+    Ok(Outcome::Done)
 }
 
 fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {

@@ -2,13 +2,13 @@
 //! rolls over segments that have reached `segment.ms` or `max.compaction.lag.ms`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
 use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
+use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{Command, PartitionInfo, Phase, TopicConfig, TopicInfo};
@@ -24,30 +24,42 @@ use super::early_rollovers;
 /// consumed records every 30 seconds, and each rollover is a metadata change for every node.
 const DELETED_BYTES_MIN: u64 = 16 << 20;
 
-/// Enforces retention periodically until the broker stops. Shutdown also interrupts a check, which can block for a long
-/// time while Raft has no leader.
-pub async fn run(log: Arc<Log>) {
-    tokio::select! {
-        () = check_periodically(&log) => {}
-        () = log.context().shutdown.stopping() => {}
+/// Maximum number of trims in flight. They share Raft entries.
+const TRIMS_MAX: usize = 64;
+
+/// The job that enforces retention on the partitions that this node leads.
+pub struct RetentionJob {
+    log: Arc<Log>,
+    clock: WallClock,
+    schedule: Schedule,
+}
+
+impl RetentionJob {
+    pub fn new(log: Arc<Log>) -> Self {
+        RetentionJob { log, clock: WallClock::default(), schedule: Schedule::new(Watcher::Retention) }
     }
 }
 
-async fn check_periodically(log: &Arc<Log>) {
-    let mut clock = WallClock::default();
-    let mut schedule = Schedule::new(Watcher::Retention);
-    loop {
-        tokio::time::sleep(Duration::from_millis(log.context().config.monitor_check_ms)).await;
-        clock.observe(now_ms(), Instant::now());
-        let due = schedule.due(log, now_ms(), |partition, at_ms| {
-            let clock = WallClock::steady_at(at_ms);
-            has_aged(log, partition, &clock) || plan(log, partition, Some(&clock)).is_some()
-        });
-        let aged = due.iter().filter(|partition| has_aged(log, partition, &clock)).cloned().collect();
-        rollover::hand_over(log, early_rollovers::admit(log, aged)).await;
-        for partition in due {
-            retain(log, &partition, Some(&clock)).await;
-        }
+impl Job for RetentionJob {
+    fn pace(&self) -> Pace {
+        Pace::every(self.log.context().check_interval(), TRIMS_MAX)
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        let RetentionJob { log, clock, schedule } = self;
+        Box::pin(async move {
+            clock.observe(now_ms(), Instant::now());
+            let due = schedule.due(log, now_ms(), |partition, at_ms| {
+                let clock = WallClock::steady_at(at_ms);
+                has_aged(log, partition, &clock) || plan(log, partition, Some(&clock)).is_some()
+            });
+            let aged = due.iter().filter(|partition| has_aged(log, partition, clock)).cloned().collect();
+            rollover::hand_over(log, early_rollovers::admit(log, aged)).await;
+            for partition in due.iter().filter(|partition| plan(log, partition, Some(clock)).is_some()) {
+                submit(log, partition, Some(clock.clone()));
+            }
+            Ok(Outcome::Done)
+        })
     }
 }
 
@@ -76,23 +88,28 @@ fn has_aged(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
 /// Enforces size-based retention after a rollover, so that a busy partition does not wait for the next periodic check.
 pub(crate) fn rolled_over(log: &Arc<Log>, partition: &Arc<Partition>) {
     if partition.config().effective_retention_bytes().is_some() {
-        let (log, partition) = (Arc::clone(log), Arc::clone(partition));
-        tokio::spawn(async move { retain(&log, &partition, None).await });
+        submit(log, partition, None);
     }
 }
 
+fn submit(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<WallClock>) {
+    let input = (Arc::clone(log), Arc::clone(partition), clock);
+    log.context().jobs.submit(JobKind::Retention, Subject::Partition(partition.id), input, retain);
+}
+
 /// Enforces retention on a partition if this node leads it. Without `clock`, nothing expires by age.
-async fn retain(log: &Arc<Log>, partition: &Arc<Partition>, clock: Option<&WallClock>) {
-    let Some(Plan { trim, roll_over }) = plan(log, partition, clock) else { return };
-    // The reconciler deletes the files once the trim is applied.
-    if let Some(trim) = trim
-        && let Err(error) = log.context().metadata.propose(trim).await
-    {
-        tracing::error!(partition = %partition.name, %error, "failed to trim expired segments");
+async fn retain((log, partition, mut clock): (Arc<Log>, Arc<Partition>, Option<WallClock>)) -> JobResult {
+    // A retry may find segments that were opened after the round, and would take their times for those of a wrong clock.
+    clock.iter_mut().for_each(|clock| clock.observe(now_ms(), Instant::now()));
+    let Some(Plan { trim, roll_over }) = plan(&log, &partition, clock.as_ref()) else { return Ok(Outcome::Done) };
+    if let Some(trim) = trim {
+        // The reconciler deletes the files once the trim is applied.
+        log.context().metadata.propose(trim).await?;
     }
     if let Some(open) = roll_over {
-        rollover::start(log, partition, &open, None);
+        rollover::start(&log, &partition, &open, None);
     }
+    Ok(Outcome::Done)
 }
 
 /// What retention does to a partition.

@@ -193,6 +193,9 @@ fn expected(state: &State, command: &Command) -> Vec<Expected> {
         | Command::RecordEvictedLoss { partition_id, .. } => {
             of_partition(Change::DataLost { certain: true }, *partition_id)
         }
+        Command::RecordAbortedByLoss { partition_id, .. } => {
+            of_partition(Change::DataLost { certain: false }, *partition_id)
+        }
         Command::SetReplicas { incarnation_id, uid, from, to } => {
             let proposer = state.nodes.iter().find(|(_, node)| node.incarnation_id == *incarnation_id);
             let only_removes = to.len() < from.len() && to.iter().all(|replica| from.contains(replica));

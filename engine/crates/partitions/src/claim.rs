@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use walrus_common::types::PartitionId;
 use walrus_context::error::BrokerError;
+use walrus_context::jobs::{self, BoxFuture, Job, JobKind, JobResult, Pace, Subject};
 use walrus_metadata::state::{
     Command, CompactionState, CompactionStep, Incarnation, Outcome, PartitionIndex, PartitionInfo,
 };
@@ -77,32 +78,46 @@ fn next_step(compaction: &CompactionState, number: u64, holder: Incarnation) -> 
     compaction.output().filter(|output| output.number <= number).map(|_| CompactionStep::Release)
 }
 
-/// Releases the claims of this incarnation's failed passes and dropped pins, until the broker stops. That includes a
-/// claim whose proposal has timed out and was applied later. The Raft leader releases those of failed and restarted
-/// nodes.
-pub async fn run(log: Arc<Log>) {
-    let releasing = async {
-        let mut claimed = PartitionIndex::default();
-        loop {
-            tokio::time::sleep(RELEASE_INTERVAL).await;
-            let me = incarnation(&log);
-            let is_mine = |info: &PartitionInfo| info.compaction.claim.as_ref().is_some_and(|claim| claim.holder == me);
-            let claims: Vec<(PartitionId, u64)> = log
-                .context
-                .metadata
-                .view(|state| claimed.filter(state, is_mine).map(|info| (info.id, info.compaction.steps)).collect());
-            for (id, steps) in claims {
-                if log.partitions.by_id(id).is_some_and(|partition| !partition.is_claim_in_use()) {
-                    // The next round retries.
-                    let _ = propose(&log, id, steps, CompactionStep::Release).await;
-                }
-            }
-        }
-    };
-    tokio::select! {
-        () = releasing => {}
-        () = log.context.shutdown.stopping() => {}
+/// The job that releases the claims of this incarnation's failed passes and dropped pins. That includes a claim whose
+/// proposal has timed out and was applied later. The Raft leader releases those of failed and restarted nodes.
+pub struct ClaimReleaseJob {
+    log: Arc<Log>,
+    claimed: PartitionIndex,
+}
+
+impl ClaimReleaseJob {
+    pub fn new(log: Arc<Log>) -> Self {
+        ClaimReleaseJob { log, claimed: PartitionIndex::default() }
     }
+}
+
+impl Job for ClaimReleaseJob {
+    fn pace(&self) -> Pace {
+        Pace::every(RELEASE_INTERVAL, 1)
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        let ClaimReleaseJob { log, claimed } = self;
+        Box::pin(async move {
+            let me = incarnation(log);
+            let is_mine = |info: &PartitionInfo| info.compaction.claim.as_ref().is_some_and(|claim| claim.holder == me);
+            log.context.metadata.view(|state| {
+                for info in claimed.filter(state, is_mine) {
+                    let input = (Arc::clone(log), info.id, info.compaction.steps);
+                    log.context.jobs.submit(JobKind::ClaimRelease, Subject::Partition(info.id), input, release);
+                }
+            });
+            Ok(jobs::Outcome::Done)
+        })
+    }
+}
+
+/// Releases an unused claim. The metadata ignores that if the partition has had more than `steps` steps.
+async fn release((log, partition_id, steps): (Arc<Log>, PartitionId, u64)) -> JobResult {
+    if log.partitions.by_id(partition_id).is_some_and(|partition| !partition.is_claim_in_use()) {
+        log.context.metadata.propose(Command::Compact { partition_id, steps, step: CompactionStep::Release }).await?;
+    }
+    Ok(jobs::Outcome::Done)
 }
 
 /// Proposes `step`, on the condition that the partition has had exactly `steps` steps so far. Fails if another step was

@@ -1,6 +1,8 @@
 //! Rebuilds the state of idempotent producers from the log, so that a new leader can deduplicate retries. A segment's
 //! [summary](walrus_store::Summary) lists the batches that matter, so records are read only where it is missing.
 //! Followers replay sealed segments in advance, because there may be many.
+//!
+//! A segment whose replicas are all down is skipped if the metadata lists its producers. Only those then wait for it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,18 +13,20 @@ use tokio::time::Instant;
 use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
+use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka;
 use walrus_common::records::kafka::ProducerSequence;
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_context::error::BrokerError;
-use walrus_metadata::state::{PartitionsVersion, Phase};
+use walrus_metadata::state::{PartitionsVersion, Phase, ProducerFilter};
+use walrus_store::Segment;
 
-use crate::Log;
 use crate::partition::producer_state::{Producers, RETRY_WINDOW};
 use crate::partition::{Partition, Route, SegmentEntry};
 use crate::read::peer::{Needs, summary_anywhere};
 use crate::read::{ReadRequest, bucket};
+use crate::{Log, rollover};
 
 /// [`RETRY_WINDOW`] in milliseconds.
 const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
@@ -63,6 +67,48 @@ pub(crate) async fn load(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(
     Ok(())
 }
 
+/// Adds the segments that [`load`] has skipped, if any. Fails while the first of them is still unavailable.
+pub(crate) async fn complete(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
+    // Take the segment first. The table's offset may otherwise predate a rollover, and cause a needless second one.
+    let open = partition.led_segment();
+    let Some(offset) = partition.producers().first_unread() else { return Ok(()) };
+    if offset >= partition.offsets().log_start_offset {
+        log.read(partition, ReadRequest::batches(offset, 1, 1)).await?;
+        if unavailable_segment(log, partition, offset).is_some() {
+            return Err(BrokerError::not_ready("the node with the producer's earlier batches has only just returned"));
+        }
+    }
+    // A replay covers only sealed segments, and other producers have written to the open one since the last replay.
+    open.inspect(|open| rollover::start(log, partition, open, None));
+    let rolled_over = tokio::time::timeout(log.context.request_timeout(), partition.wait_writable()).await;
+    rolled_over.map_err(|_| BrokerError::no_leader_for_append())?;
+    load(log, partition).await
+}
+
+/// Returns the producers to list in the seal of a segment with `count` records. They are listed only if one or two
+/// stopped nodes can make the segment unavailable while another node leads.
+pub fn filter_for_seal(log: &Log, segment: &Segment, count: u64) -> Option<ProducerFilter> {
+    let has_few_replicas = log.context.metadata.view(|state| {
+        state.level >= Level::SEGMENT_PRODUCERS
+            && state.segment(segment.spec().uid).is_some_and(|info| info.replicas.len() < state.nodes.len().min(3))
+    });
+    let batches = has_few_replicas.then(|| segment.producer_batches(count))??;
+    ProducerFilter::of(batches.into_iter().map(|batch| batch.sequence))
+}
+
+/// Returns the producers and the end of the segment at `offset`, if they are listed and none of its replicas responds.
+fn unavailable_segment(log: &Log, partition: &Partition, offset: Offset) -> Option<(ProducerFilter, Offset)> {
+    let (producers, segment) = log.context.metadata.view(|state| {
+        let info = state.partition_by_id(partition.id).filter(|info| !info.segment_producers.is_empty())?;
+        let segment = &info.segments[info.segments_below(offset)];
+        Some((info.producers_of(segment.number)?, segment.clone()))
+    })?;
+    let is_down = |node_id| node_id != log.context.config.node_id && log.is_unresponsive(node_id);
+    let is_unavailable = segment.replicas.iter().all(|replica| is_down(replica.node_id));
+    let end = segment.sealed_end().filter(|_| is_unavailable && segment.base_offset <= offset)?;
+    Some((producers, end))
+}
+
 /// Loads the producer state before records are deleted, if the last batch is idempotent and could still be retried.
 pub async fn load_before_deletion(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
     if ends_with_idempotent_batch(log, partition, partition.offsets().readable_end).await {
@@ -92,11 +138,12 @@ pub async fn committed_batches(
         return Ok(None);
     }
     load(log, partition).await?;
+    complete(log, partition).await?;
     let (open, base_offset, mut listed) = {
         let mut producers = partition.producers();
         let chain = partition.chain();
         let open = chain.last().segment.clone().filter(|_| chain.is_led() && producers.follow(chain.opened()));
-        let Some(open) = open else { return Ok(None) };
+        let Some(open) = open.filter(|_| producers.first_unread().is_none()) else { return Ok(None) };
         (open, chain.last().base_offset, producers.batches(idle_max).collect::<Vec<_>>())
     };
     listed.sort_cold_by_key(|(offset, _)| *offset);
@@ -218,6 +265,11 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         }
         if offset >= end {
             return Ok(());
+        }
+        if let Some((producers, next)) = unavailable_segment(log, partition, offset) {
+            partition.producers().record_unread(offset, &producers);
+            offset = next;
+            continue;
         }
         let summarized = match from_metadata(log, partition, offset) {
             None => from_summary(log, partition, offset, &mut consulted).await,

@@ -115,7 +115,12 @@ pub async fn hand_over_to(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, NodeI
         }
     }
     while !drained.is_empty() {
-        let some = drained.split_off(drained.len().saturating_sub(LIST_MAX));
+        let mut weight = 0;
+        let excess = drained.iter().rposition(|(_, closing)| {
+            weight += closing.weight();
+            weight > LIST_MAX
+        });
+        let some = drained.split_off(excess.map_or(0, |index| index + 1));
         propose(log, some).await;
     }
     begin_seal(log, stuck).await;
@@ -176,6 +181,7 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
         max_time_ms: Some(segment.max_time_ms(count)),
         ahead_ms: None,
         holes: segment.holes(count),
+        producers: crate::producer_replay::filter_for_seal(log, segment, count),
         // Sending a last stable offset makes the partition transactional, so send one only if this node has transaction
         // state for it. A partition that is already transactional has had that state since this segment was opened. Any
         // other has it only if a producer is waiting to use transactions.

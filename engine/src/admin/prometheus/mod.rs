@@ -28,6 +28,7 @@ use walrus_common::platform::{clock, exec};
 use walrus_common::types::NodeId;
 use walrus_context::access::quotas::{Buckets, QuotaKind};
 use walrus_context::access::{Session, audit};
+use walrus_context::jobs::{JobKind, Jobs};
 use walrus_context::metrics::{Counters, ProtocolCounters};
 use walrus_coordinators::transactions::Coordinators;
 use walrus_partitions::Log;
@@ -134,7 +135,8 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
     transactions(&mut out, &broker.transactions, &broker.log);
     partitions(&mut out, &status.broker, cluster);
     storage(&mut out, &status.broker, &broker.log);
-    compaction(&mut out, &broker.cleaner);
+    job_failures(&mut out, &broker.context.jobs);
+    compaction(&mut out, &broker.cleaner, broker.context.jobs.errors(JobKind::Compaction));
     tiering::add(&mut out, &status.broker.tiering);
     raft(&mut out, &status.raft);
     balance(&mut out, node_of(status.raft.id), &status.broker.balance);
@@ -362,8 +364,13 @@ fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
     );
 }
 
-fn compaction(out: &mut Scrape, cleaner: &Cleaner) {
-    let Counts { is_running, passes, failures, input_bytes, read_bytes, written_bytes } = cleaner.counts();
+fn job_failures(out: &mut Scrape, jobs: &Jobs) {
+    let row = |kind: &JobKind| (vec![("kind", kind.name().to_owned())], ConstCounter::new(jobs.errors(*kind)));
+    out.series("walrus_job_failures_total", "Attempts of background jobs that failed", JobKind::ALL.iter().map(row));
+}
+
+fn compaction(out: &mut Scrape, cleaner: &Cleaner, failures: u64) {
+    let Counts { is_running, passes, input_bytes, read_bytes, written_bytes } = cleaner.counts();
     out.gauge(
         "walrus_compaction_dirty_bytes",
         "Sealed segments that compaction has not covered yet, in the partitions that this node leads",

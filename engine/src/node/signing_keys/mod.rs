@@ -5,18 +5,19 @@
 
 mod fetch;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
 use walrus_broker::Broker;
 use walrus_common::platform::{atomic_file, clock, exec};
 use walrus_config::{KeySource, OauthIssuer};
-use walrus_security::token::{Issuer, KeySet};
+use walrus_context::jobs::{BoxFuture, Job, JobError, JobKind, JobResult, Outcome, Pace, Subject};
+use walrus_security::token::KeySet;
 
 /// Interval between regular fetches. A key that the provider has withdrawn may still be accepted for this long.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
@@ -24,7 +25,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
 /// pause is shorter than that wait, so even if a forged token has just caused a fetch, a login with a newly rotated key
 /// still gets the next one in time.
 const FETCH_PAUSE: Duration = Duration::from_secs(1);
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The contents of `oauth-NAME.json`. It is only a cache: a node ignores a file that it cannot use.
 #[derive(Serialize, Deserialize)]
@@ -36,60 +36,83 @@ struct Saved {
     document: Value,
 }
 
-/// Runs until the node stops. Returns at once if there is no issuer.
-pub(super) async fn run(broker: Arc<Broker>) {
-    let Some(security) = &broker.security else { return };
-    let config = &broker.context.config;
-    let mut watchers = Vec::new();
-    for (settings, issuer) in config.oauth_issuers.iter().zip(security.logins.issuers()) {
-        watchers.push(watch(settings, issuer, config.data_dir.join(format!("oauth-{}.json", settings.name))));
-    }
-    tokio::select! {
-        () = broker.context.shutdown.stopped() => {}
-        _ = join_all(watchers) => {}
+pub(super) struct SigningKeysJob {
+    broker: Arc<Broker>,
+    /// One for each issuer.
+    states: Vec<Arc<Mutex<IssuerState>>>,
+}
+
+#[derive(Default)]
+struct IssuerState {
+    /// The contents of the file, or `None` before it is first read or written.
+    saved: Option<Saved>,
+    has_started: bool,
+    /// When the last attempt ended, if it succeeded.
+    refreshed_at: Option<Instant>,
+}
+
+impl SigningKeysJob {
+    pub(super) fn new(broker: Arc<Broker>) -> Self {
+        let states = broker.context.config.oauth_issuers.iter().map(|_| Arc::default()).collect();
+        SigningKeysJob { broker, states }
     }
 }
 
-async fn watch(settings: &OauthIssuer, issuer: &Issuer, path: PathBuf) {
-    let name = settings.name.as_str();
-    let mut saved = load(&path).await.filter(|saved| saved.origin == origin(settings));
-    if let Some(saved) = &saved
-        && let Ok(keys) = KeySet::parse(&saved.document)
-    {
-        issuer.install(keys, saved.fetched_at_ms, None);
+impl Job for SigningKeysJob {
+    fn pace(&self) -> Pace {
+        Pace::every(FETCH_PAUSE, usize::MAX).without_delay()
     }
-    let mut reported: Option<String> = None;
-    loop {
-        let requested_at = Instant::now();
-        let (keys, document) = match fetch::keys(settings).await {
-            Ok(fetched) => fetched,
-            Err(error) => {
-                if reported.as_ref() != Some(&error) {
-                    tracing::warn!(
-                        issuer = name, %error,
-                        "failed to fetch an issuer's keys; the known ones stay in use"
-                    );
-                    reported = Some(error);
-                }
-                sleep(RETRY_PAUSE).await;
-                continue;
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        Box::pin(async move {
+            for (index, state) in self.states.iter().enumerate() {
+                let input = (Arc::clone(&self.broker), index, Arc::clone(state));
+                self.broker.context.jobs.submit(JobKind::SigningKeys, Subject::Issuer(index), input, refresh);
             }
-        };
-        let fetched_at_ms = clock::now_ms();
-        let same_since_ms = saved.as_ref().filter(|saved| saved.document == document).map(|saved| saved.fetched_at_ms);
-        if reported.take().is_some() || same_since_ms.is_none() {
-            tracing::info!(issuer = name, ?keys, "fetched an issuer's keys");
+            Ok(Outcome::Done)
+        })
+    }
+}
+
+/// Waits until the keys of the issuer at `index` are due, and fetches them.
+async fn refresh((broker, index, state): (Arc<Broker>, usize, Arc<Mutex<IssuerState>>)) -> JobResult {
+    let Some(security) = &broker.security else { return Ok(Outcome::Done) };
+    let issuer = &security.logins.issuers()[index];
+    let settings = &broker.context.config.oauth_issuers[index];
+    let name = settings.name.as_str();
+    let path = broker.context.config.data_dir.join(format!("oauth-{name}.json"));
+    let mut state = state.lock().await;
+    if !std::mem::replace(&mut state.has_started, true) {
+        state.saved = load(&path).await.filter(|saved| saved.origin == origin(settings));
+        if let Some(saved) = &state.saved
+            && let Ok(keys) = KeySet::parse(&saved.document)
+        {
+            issuer.install(keys, saved.fetched_at_ms, None);
         }
-        issuer.install(keys, fetched_at_ms, Some(requested_at));
-        // Save only if the keys have changed or the saved copy is old. Unauthenticated clients can trigger fetches, and
-        // must not be able to cause an fsync with each one.
-        if same_since_ms.is_none_or(|ms| Duration::from_millis(fetched_at_ms.abs_diff(ms)) >= REFRESH_INTERVAL) {
-            save(&path, saved.insert(Saved { origin: origin(settings), fetched_at_ms, document })).await;
-        }
-        sleep(FETCH_PAUSE).await;
+    }
+    if let Some(refreshed_at) = state.refreshed_at.take() {
+        sleep_until(refreshed_at + FETCH_PAUSE).await;
         // Fetch again when a token names an unknown key, or at the latest after the refresh interval.
         let _ = timeout(REFRESH_INTERVAL, issuer.key_missed()).await;
     }
+    let requested_at = Instant::now();
+    let fetched = fetch::keys(settings).await;
+    let (keys, document) = fetched.map_err(|error| format!("{name}: {error}; the known keys stay in use"))?;
+    let fetched_at_ms = clock::now_ms();
+    let same = state.saved.as_ref().filter(|saved| saved.document == document);
+    if same.is_none() {
+        tracing::info!(issuer = name, ?keys, "fetched an issuer's keys");
+    }
+    issuer.install(keys, fetched_at_ms, Some(requested_at));
+    // Save only if the keys have changed or the saved copy is old. Unauthenticated clients can trigger fetches, and
+    // must not be able to cause an fsync with each one.
+    if same.is_none_or(|saved| Duration::from_millis(fetched_at_ms.abs_diff(saved.fetched_at_ms)) >= REFRESH_INTERVAL) {
+        let saved = Saved { origin: origin(settings), fetched_at_ms, document };
+        save(&path, &saved).await?;
+        state.saved = Some(saved);
+    }
+    state.refreshed_at = Some(Instant::now());
+    Ok(Outcome::Done)
 }
 
 fn origin(settings: &OauthIssuer) -> String {
@@ -104,10 +127,9 @@ async fn load(path: &Path) -> Option<Saved> {
     serde_json::from_slice(&fetch::read(path).await.ok()?).ok()
 }
 
-async fn save(path: &Path, saved: &Saved) {
+async fn save(path: &Path, saved: &Saved) -> Result<(), JobError> {
     let json = serde_json::to_vec(saved).expect("JSON values serialize");
     let target = path.to_owned();
-    if let Ok(Err(error)) = exec::spawn_blocking(move || atomic_file::replace_text(&target, json)).await {
-        tracing::warn!(path = %path.display(), %error, "failed to save an issuer's keys for the next start");
-    }
+    let written = exec::spawn_blocking(move || atomic_file::replace_text(&target, json)).await?;
+    written.map_err(|error| format!("failed to save {} for the next start: {error}", path.display()).into())
 }

@@ -80,7 +80,7 @@ fn a_changed_certificate_is_used_without_a_restart_and_an_invalid_one_is_not() {
     let dir = files.ca_file().with_file_name("node1");
     let paths = KeyPairPaths { certificate: dir.join("node.pem"), key: dir.join("node.key") };
     std::fs::write(&paths.certificate, "garbage").expect("is written");
-    broker.logged("failed to reload the certificates");
+    broker.logged("failed to reload its certificates");
     assert!(accepts("localhost") && !accepts("renewed"));
     let renewed = files.authority.issue_node("node1", &["renewed"], valid_for(2)).expect("is issued");
     renewed.write(&paths).expect("is written");

@@ -15,6 +15,7 @@ use walrus_common::records::kafka;
 use walrus_common::records::kafka::RecordBatch;
 use walrus_common::types::{Offset, SegmentUid, TopicSettings};
 use walrus_context::error::{BrokerError, ErrorKind};
+use walrus_context::jobs::JobKind;
 use walrus_metadata::state::{Command, ConfigChange, PartitionInfo};
 use walrus_partitions::append::{BatchOptions, Payload};
 use walrus_partitions::bucket_cache::PART_BYTES;
@@ -308,7 +309,7 @@ fn no_manifest_leaves_out_records_whose_object_may_come_back() {
     assert_eq!(fixture.repair(10, false), Ok(Some(ObjectState::Readable)), "the label is verified");
     fixture.remove(".manifest");
     let fixture = fixture.restart();
-    eventually("the pass fails", || !fixture.node.log().failures().partitions(RequestKind::Offload).is_empty());
+    eventually("the pass fails", || fixture.node.context().jobs.errors(JobKind::Offload) > 0);
     assert_eq!(
         (fixture.read(0), fixture.read(20)),
         ((offsets(0..10), Some(ErrorKind::Corrupt)), (offsets(20..30), None))
@@ -485,9 +486,16 @@ struct WatchedObjects {
     objects: MemoryObjects,
     part_sizes: Arc<Mutex<Vec<usize>>>,
     ignores_ranges: bool,
+    refuses_deletions: bool,
+    /// The limit on the size of all objects.
+    quota_bytes: Arc<Mutex<Option<usize>>>,
 }
 
 impl WatchedObjects {
+    fn used_bytes(&self) -> usize {
+        self.objects.contents().values().map(Bytes::len).sum()
+    }
+
     fn start(&self) -> Fixture {
         Fixture::start_on(self.objects.clone(), Arc::new(self.clone()))
     }
@@ -495,6 +503,9 @@ impl WatchedObjects {
 
 impl Objects for WatchedObjects {
     fn put(&self, key: &str, bytes: Bytes) -> Response<()> {
+        if self.quota_bytes.lock().is_some_and(|quota| self.used_bytes() + bytes.len() > quota) {
+            return Box::pin(async { Err(BucketError::Unavailable("quota exceeded".to_owned())) });
+        }
         self.objects.put(key, bytes)
     }
 
@@ -513,7 +524,7 @@ impl Objects for WatchedObjects {
     }
 
     fn delete(&self, key: &str) -> Response<()> {
-        if key.contains(".seg") {
+        if self.refuses_deletions && key.contains(".seg") {
             return Box::pin(async { Err(BucketError::Unavailable("access denied".to_owned())) });
         }
         self.objects.delete(key)
@@ -553,12 +564,11 @@ fn only_the_last_part_of_an_upload_is_smaller_than_s3_allows() {
 
 #[test]
 fn a_deletion_that_fails_is_counted_and_repeated() {
-    let fixture = WatchedObjects::default().start();
+    let fixture = WatchedObjects { refuses_deletions: true, ..WatchedObjects::default() }.start();
     fixture.fill(1);
     fixture.wait_for(10, 0);
     fixture.propose(Command::DeleteTopic { name: "t".into(), id: fixture.info().id });
-    let storage = fixture.node.log().remote_storage().expect("has a bucket");
-    eventually("two sweeps have failed", || storage.status().offload_failures >= 2);
+    eventually("two sweeps have failed", || fixture.node.context().jobs.errors(JobKind::Sweep) >= 2);
 }
 
 #[test]
@@ -587,4 +597,32 @@ fn a_store_that_returns_no_ranges_is_refused() {
         eventually("the node probes again", || fixture.keys("/probe").len() == 1);
     }
     assert_eq!(fixture.keys(".seg"), [""; 0]);
+}
+
+#[test]
+fn a_full_bucket_is_freed_with_and_without_room_for_a_manifest() {
+    for room_bytes in [3000, 0] {
+        let bucket = WatchedObjects::default();
+        let fixture = bucket.start();
+        fixture.set(&[EVICT_ALL]);
+        fixture.fill(4);
+        fixture.wait_for(40, 40);
+        fixture.wait_for_sweep();
+        *bucket.quota_bytes.lock() = Some(bucket.used_bytes() + room_bytes);
+        fixture.fill(1);
+        eventually("the upload fails", || fixture.node.context().jobs.errors(JobKind::Offload) > 0);
+        fixture.propose(Command::Trim { partition_id: fixture.info().id, upto: Offset(30), configured: None });
+        fixture.wait_for(50, 50);
+        assert_eq!(fixture.read(30), (offsets(30..50), None));
+    }
+}
+
+#[test]
+fn an_idle_partition_whose_whole_folder_is_lost_is_uploaded_again() {
+    let fixture = Fixture::start();
+    fixture.fill(2);
+    fixture.wait_for(20, 0);
+    fixture.wait_for_sweep();
+    fixture.objects.contents().retain(|key, _| !key.contains(".seg") && !key.contains(".manifest"));
+    fixture.wait_for_sweep();
 }

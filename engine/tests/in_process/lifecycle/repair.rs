@@ -1,43 +1,15 @@
-//! Tests of repair's bookkeeping and job order.
+//! Tests of repair's bookkeeping.
 
 use std::sync::{Arc, OnceLock};
 
-use tokio::time::Instant;
 use walrus_common::types::{Durability, Epoch, NodeId, SegmentUid, TopicSettings};
 use walrus_lifecycle::repair::limits::Limits;
-use walrus_lifecycle::repair::{GRACE, JOBS_MAX, Job, Kind, RepairState, TRAILING_TIMEOUT, check, plan};
-use walrus_metadata::state::{Phase, Replica, SegmentInfo, State};
+use walrus_lifecycle::repair::{Kind, Repair, TRAILING_TIMEOUT, check};
+use walrus_metadata::state::{Phase, Replica, SegmentInfo};
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_store::{SegmentSpec, SplitPolicy, Store, StoreConfig};
 
 use crate::nodes::{RECORDS, Running, eventually};
-
-/// Hundreds of repairs can keep failing while a node is down.
-#[test]
-fn failed_repairs_are_retried_last() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let node = Running::start(1, dir.path(), &[]);
-    let mut client = node.client();
-    client.register("t", TopicSettings::default()).expect("is registered");
-    for _ in 0..=JOBS_MAX {
-        client.append("t", [b"a record".as_slice(); RECORDS as usize]).expect("is taken");
-    }
-    let is_sealed = |segment: &&SegmentInfo| matches!(segment.phase, Phase::Sealed { .. });
-    let sealed = |state: &State| {
-        let partition = state.named("t");
-        let uid = |segment: &SegmentInfo| SegmentUid { partition_id: partition.id, number: segment.number };
-        partition.segments.iter().filter(is_sealed).map(uid).collect::<Vec<_>>()
-    };
-    let sealed = eventually("more are sealed than a round takes", || {
-        Some(node.context().metadata.view(sealed)).filter(|sealed| sealed.len() > JOBS_MAX)
-    });
-    let (last, failed) = sealed.split_last().expect("there are many");
-    let long_ago = Instant::now().checked_sub(GRACE).expect("the machine has run for longer");
-    let mut memory = RepairState::default();
-    memory.failed_at.extend(failed.iter().map(|uid| (*uid, long_ago)));
-    let jobs = node.context().metadata.view(|state| plan(node.log(), state, &mut memory));
-    assert_eq!((jobs[0].info.number, jobs.len()), (last.number, JOBS_MAX));
-}
 
 /// Operators rely on this before they replace the next disk.
 #[test]
@@ -83,7 +55,7 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     let open = log.context().metadata.view(|state| state.named("t").last().clone());
     let info = SegmentInfo { number: uid.number, phase: Phase::Sealed { count: 2, bytes: 2, at_ms: 1 }, ..open };
     let surviving = vec![Replica { node_id: NodeId(2), disk_id: "other".into() }];
-    let job = Job { partition_id: partition.id, info, surviving, kind: Kind::Check, pin: OnceLock::new() };
+    let repair = Repair { partition_id: partition.id, info, surviving, kind: Kind::Check, pin: OnceLock::new() };
 
     let disk = Arc::new(FaultDisk::default());
     let store = Store::open_on(StoreConfig::new(dirs[1].path()), Arc::clone(&disk) as _).expect("opens");
@@ -105,7 +77,7 @@ fn a_follower_that_is_still_writing_the_end_of_a_sealed_segment_does_not_lag() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(async {
         let limits = Limits::new(1);
-        let mut checked = std::pin::pin!(check(log, &limits, &partition, segment.clone(), &job));
+        let mut checked = std::pin::pin!(check(log, &limits, &partition, segment.clone(), &repair));
         let early = tokio::time::timeout(TRAILING_TIMEOUT / 2, &mut checked).await;
         drop(hanging);
         assert!(!log.incomplete_segments().contains(uid), "the node became unready");

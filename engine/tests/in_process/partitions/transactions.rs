@@ -10,7 +10,7 @@ use walrus_common::types::Offset;
 use walrus_context::error::ErrorKind;
 use walrus_metadata::state::Command;
 use walrus_partitions::append::transactional::{TransactionBlocked, Verified};
-use walrus_partitions::append::{BatchOptions, Blocked};
+use walrus_partitions::append::{BatchOptions, Blocked, NotReady};
 use walrus_partitions::partition::Partition;
 use walrus_partitions::partition::transactions::{TransactionNumber, try_last_stable_offset};
 use walrus_partitions::read::last_stable::{last_stable_offset, outcomes};
@@ -292,4 +292,34 @@ fn an_operator_finds_and_aborts_an_orphaned_transaction() {
     );
     assert_eq!((open(), cluster.ends()), (vec![(P, None)], (2, 2)));
     cluster.expect_aborted(&[batch], &[0]);
+}
+
+#[test]
+fn only_the_producers_of_a_segment_on_a_stopped_node_wait_for_it() {
+    let mut cluster = Cluster::start(3, "replicas=1");
+    cluster.write(P, 0);
+    cluster.end(P, 0, Decision::Commit);
+    let (leader, partition) = cluster.leader();
+    let stopped = leader.context().config.node_id;
+    let successor = walrus_common::types::NodeId(stopped.0 % 3 + 1);
+    leader.runtime.block_on(rollover::hand_over_to(leader.log(), vec![(partition, successor)]));
+    cluster.nodes.remove(stopped.0 as usize - 1);
+
+    let is_waiting =
+        |blocked| matches!(blocked, TransactionBlocked::Append(Blocked::NotReady(NotReady::UnreadProducer)));
+    let write = |cluster: &mut Cluster, producer| cluster.try_write(producer, Some(cluster.verify(1)));
+    let first = eventually("a new producer writes", || write(&mut cluster, Q).ok());
+    cluster.sequences.clear();
+    eventually("the retry waits", || is_waiting(write(&mut cluster, P).expect_err("it may be a duplicate")));
+
+    let returned = Running::start(stopped.0, cluster.dirs[stopped.0 as usize - 1].path(), &[&cluster.nodes[0]]);
+    cluster.nodes.push(returned);
+    for (producer, offset) in [(P, 0), (Q, first)] {
+        eventually("the retry is recognized", || {
+            let (node, partition) = cluster.leader();
+            let _ = node.runtime.block_on(node.log().wait_until_ready(&partition, NotReady::UnreadProducer));
+            let blocked = write(&mut cluster, producer).expect_err("it is a duplicate");
+            matches!(blocked, TransactionBlocked::Append(Blocked::Duplicate(at)) if at == Offset(offset))
+        });
+    }
 }

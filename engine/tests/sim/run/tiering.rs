@@ -138,6 +138,8 @@ impl Tiering {
             listed += needed;
             match (self.bucket.is_damaged(&key), self.exists(&key) || self.bucket.is_withheld(&key)) {
                 (true, _) if needed > 0 => return Err(format!("B1: {key} is damaged, and its segment is evicted")),
+                // The sweeper takes a bucket that refuses a write for full, and then deletes expired objects first.
+                (false, false) if offsets.end <= evicted.start => {}
                 (false, false) => return Err(format!("B2: {key} was deleted, but the current manifest names it")),
                 _ => {}
             }

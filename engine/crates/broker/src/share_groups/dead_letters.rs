@@ -1,29 +1,29 @@
-//! The coordinator's task that has dead records copied to their group's dead-letter topic. A record is *dead* if a
+//! The coordinator's job that has dead records copied to their group's dead-letter topic. A record is *dead* if a
 //! member has rejected it or it has used up its deliveries. Its copy is called a *dead letter*.
 //!
 //! *Invariant:* a record is finished only after its dead letter is committed. A letter may be written twice, but is
 //! never dropped: a record whose copy fails stays dead, and is tried again.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{Offset, PartitionId};
 use walrus_context::budget::WeakTable;
+use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
 use walrus_coordinators::groups::share::{DeadRecords, Key};
 use walrus_coordinators::groups::{Coordinator, GroupError};
-use walrus_partitions::failures::Attempt;
+use walrus_partitions::partition::Route;
 
 use super::letter::Copied;
 use super::peers::{Request, Response, ask_leader};
 use crate::Broker;
 
-/// Pause after a failure.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Interval between rounds. Notifications are not enough: a replay sends one before it installs the new state, so the
+/// round that it triggers may find no dead records yet.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before dead records that lie behind an open transaction are tried again.
 const TRANSACTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of concurrent copies that a node asks for, which limits their memory.
@@ -37,51 +37,55 @@ struct Copies {
     by_group: WeakTable<Semaphore>,
 }
 
-/// Runs until the broker stops.
-pub async fn run(broker: Arc<Broker>) {
-    let copies = Copies { all: Semaphore::new(COPIES_MAX), by_group: WeakTable::default() };
-    let mut running = HashSet::new();
-    // Each share partition has a job of its own, so that one unusable topic does not hold up the other groups.
-    let mut jobs = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            biased;
-            () = broker.context.shutdown.stopping() => return,
-            Some(key) = jobs.next() => drop(running.remove(&key)),
-            () = broker.groups.dead_records_added() => {}
-            // Poll as well. A replay sends its notification before it installs the new state, so the check that the
-            // notification triggers may find no dead records yet.
-            () = sleep(RETRY_DELAY) => {}
-        }
-        for key in broker.groups.partitions_with_dead_records() {
-            if running.insert(key.clone()) {
-                jobs.push(drain(&broker, &copies, key));
-            }
-        }
+/// The job that delivers the dead letters of the groups that this node coordinates.
+#[derive(Clone)]
+pub struct DeadLettersJob {
+    broker: Arc<Broker>,
+    copies: Arc<Copies>,
+}
+
+impl DeadLettersJob {
+    pub fn new(broker: Arc<Broker>) -> Self {
+        let copies = Copies { all: Semaphore::new(COPIES_MAX), by_group: WeakTable::default() };
+        DeadLettersJob { broker, copies: Arc::new(copies) }
     }
 }
 
-/// Works on a share partition until it has no dead record, or another node coordinates it. Returns `key`.
-async fn drain(broker: &Broker, copies: &Copies, key: (String, PartitionId)) -> (String, PartitionId) {
-    let (group, id) = &key;
-    let attempt = Attempt::Deliver { group: group.clone() };
-    let draining = async {
-        let coordinator = broker.groups.of(group)?;
-        while let Some(error) = copy_all(broker, copies, &coordinator, group, *id).await? {
-            coordinator.count_failed_dead_letter(group, *id);
-            if let Some(partition) = broker.log.partitions().by_id(*id) {
-                broker.log.failures().record(&partition, attempt.clone(), &error);
-            }
-            sleep(RETRY_DELAY).await;
-        }
-        Ok::<(), GroupError>(())
-    };
-    let drained = draining.await;
-    broker.log.failures().end(*id, &attempt);
-    if drained.is_err() {
-        sleep(RETRY_DELAY).await;
+impl Job for DeadLettersJob {
+    fn pace(&self) -> Pace {
+        // `Copies` has the limits, so that the tasks of one group cannot hold up the other groups.
+        Pace::every(INTERVAL, usize::MAX).without_delay()
     }
-    key
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        Box::pin(async move {
+            for (group, id) in self.broker.groups.partitions_with_dead_records() {
+                let subject = Subject::Group(id, group.clone());
+                self.broker.context.jobs.submit(JobKind::DeadLetters, subject, (self.clone(), group, id), deliver);
+            }
+            Ok(Outcome::Done)
+        })
+    }
+
+    fn wanted(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.broker.groups.dead_records_added())
+    }
+}
+
+async fn deliver((DeadLettersJob { broker, copies }, group, id): (DeadLettersJob, String, PartitionId)) -> JobResult {
+    let copying = async {
+        let coordinator = broker.groups.of(&group)?;
+        let error = copy_all(&broker, &copies, &coordinator, &group, id).await?;
+        Ok::<_, GroupError>(error.inspect(|_| coordinator.count_failed_dead_letter(&group, id)))
+    };
+    let is_needed = || broker.groups.partitions_with_dead_records().contains(&(group.clone(), id));
+    let has_moved = || broker.groups.partition_of(&group).is_ok_and(|it| matches!(it.route(), Route::Node(_)));
+    match copying.await {
+        Ok(None) => Ok(Outcome::Progressed),
+        Ok(Some(error)) => Err(error.into()),
+        Err(_) if has_moved() || !is_needed() => Ok(Outcome::Done),
+        Err(error) => Err(format!("the coordinator cannot record the delivery ({error:?})").into()),
+    }
 }
 
 /// Tries each dead record once, and returns the first error.
@@ -104,7 +108,7 @@ async fn copy_all(
         first_error = first_error.or(error);
         if end <= from {
             if first_error.is_none() {
-                // The remaining records are behind an open transaction. Pause, or the next job for this partition would
+                // The remaining records are behind an open transaction. Pause, or the next task for this partition would
                 // retry them at once in a busy loop.
                 sleep(TRANSACTION_POLL_INTERVAL).await;
             }

@@ -17,6 +17,7 @@ mod read;
 mod report;
 mod response;
 pub mod session;
+mod stalls;
 pub mod text_worker;
 mod waiters;
 

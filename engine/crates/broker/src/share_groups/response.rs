@@ -59,8 +59,8 @@ impl Exchange {
 
 /// A read that has missed its deadline.
 pub(super) struct SlowRead {
-    /// The position of its partition in the step.
-    pub(super) index: usize,
+    pub(super) partition_id: PartitionId,
+    max_bytes: usize,
     locked: Vec<Acquired>,
     reads_committed: bool,
     reading: BoxFuture<'static, Found>,
@@ -68,14 +68,15 @@ pub(super) struct SlowRead {
 
 impl SlowRead {
     pub(super) async fn finish(self) -> ReadAhead {
-        let SlowRead { index, locked, reads_committed, reading } = self;
-        ReadAhead { index, locked, reads_committed, found: reading.await }
+        let SlowRead { partition_id, max_bytes, locked, reads_committed, reading } = self;
+        ReadAhead { partition_id, max_bytes, locked, reads_committed, found: reading.await }
     }
 }
 
 /// The result of a [`SlowRead`].
 pub(super) struct ReadAhead {
-    index: usize,
+    pub(super) partition_id: PartitionId,
+    max_bytes: usize,
     locked: Vec<Acquired>,
     reads_committed: bool,
     pub(super) found: Found,
@@ -83,9 +84,10 @@ pub(super) struct ReadAhead {
 
 impl ReadAhead {
     /// Returns true if reading `locked` could have had this result.
-    fn is_valid_for(&self, index: usize, locked: &[Acquired], reads_committed: bool) -> bool {
+    fn is_valid_for(&self, id: PartitionId, locked: &[Acquired], reads_committed: bool, max_bytes: usize) -> bool {
         let read = Offset(0)..self.found.end;
-        (self.index, self.reads_committed) == (index, reads_committed)
+        (self.partition_id, self.reads_committed) == (id, reads_committed)
+            && self.max_bytes <= max_bytes
             && within(&self.locked, read.clone()).eq(within(locked, read))
     }
 }
@@ -115,17 +117,25 @@ impl Response {
         let mut corrections = Vec::new();
         let mut slow_read = None;
         let mut bytes = 0;
-        for (index, (Wanted { partition, .. }, reply)) in wanted.iter().zip(partitions).enumerate() {
+        for (Wanted { partition, .. }, reply) in wanted.iter().zip(partitions) {
             let bytes_left = max_bytes.saturating_sub(bytes);
             let mut found = Found::default();
-            if let Some(ahead) = ahead.take_if(|it| it.is_valid_for(index, &reply.acquired, reads_committed)) {
+            if let Some(ahead) =
+                ahead.take_if(|it| it.is_valid_for(partition.id, &reply.acquired, reads_committed, max_bytes))
+            {
                 found = ahead.found;
             } else if !reply.acquired.is_empty() && slow_read.is_none() {
                 let mut reading = start_read(broker, partition, &reply.acquired, format, reads_committed, bytes_left);
                 match timeout_at(deadline, &mut reading).await {
                     Ok(read) => found = read,
                     Err(_) => {
-                        slow_read = Some(SlowRead { index, locked: reply.acquired.clone(), reads_committed, reading });
+                        slow_read = Some(SlowRead {
+                            partition_id: partition.id,
+                            max_bytes,
+                            locked: reply.acquired.clone(),
+                            reads_committed,
+                            reading,
+                        });
                     }
                 }
             }

@@ -8,7 +8,6 @@
 //! dies or loses the coordinator in the moment between a lock and its return.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -19,7 +18,6 @@ use tokio::time::{Duration, Instant, sleep, sleep_until};
 use walrus_common::platform::random::random_u64;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::PartitionId;
-use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_coordinators::groups::GroupError;
 use walrus_coordinators::groups::share::{Ack, Bounds, PartitionStep, Step, StepReply, Token};
 use walrus_partitions::partition::{Partition, Route};
@@ -27,7 +25,8 @@ use walrus_partitions::partition::{Partition, Route};
 use super::bounds;
 use super::peers::{may_retry, retry_deadline, send_step};
 use super::read::Found;
-use super::response::{Exchange, Response};
+use super::response::{Exchange, Outcome, Response};
+use super::stalls::{FAILED_READ_PAUSE, Stalls};
 use super::waiters::{Observed, POLL_INTERVAL, Waiters};
 use crate::{Broker, RETRY_INTERVAL};
 
@@ -36,8 +35,6 @@ use crate::{Broker, RETRY_INTERVAL};
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// How long an exchange may skip offsets that have no record before it returns without one.
 const SKIP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause after a failed read. Each attempt takes two commits, one to lock the records and one to return them.
-const FAILED_READ_DELAY: Duration = Duration::from_millis(250);
 /// How often a member polls while the coordinator withholds records from it, because it holds a record on its last
 /// delivery or is about to get one.
 const WITHHELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -79,6 +76,7 @@ pub struct ShareSession {
     last_served: PartitionId,
     /// Limits a step to about what fits in a response, so that few locks have to be returned.
     records_max: u64,
+    stalls: Stalls,
 }
 
 impl ShareSession {
@@ -103,6 +101,7 @@ impl ShareSession {
             corrections: watch::Sender::default(),
             last_served: PartitionId(0),
             records_max: u64::MAX,
+            stalls: Stalls::default(),
         }
     }
 
@@ -151,56 +150,71 @@ impl ShareSession {
         max_bytes: usize,
     ) -> Result<Exchange, GroupError> {
         let began = Instant::now();
-        let mut ahead = None;
+        let mut stalled_since = None;
         loop {
+            // The records of a slow read are kept for a step that can lock them, which starts with their partition.
+            let ahead = (max_records > 0).then(|| self.stalls.update()).flatten();
+            if let Some(ahead) = &ahead {
+                wanted.sort_by_key(|it| it.partition.id != ahead.partition_id);
+            }
             let (reply, is_inconclusive) = self.step(wanted, max_records.min(self.records_max)).await?;
             if let Some(index) = reply.partitions.iter().position(|reply| !reply.acquired.is_empty()) {
                 self.last_served = wanted[index].partition.id;
             }
             let Response { exchange, corrections, slow_read } =
-                Response::read(&self.broker, self.format, wanted, reply, max_bytes, ahead.take()).await;
+                Response::read(&self.broker, self.format, wanted, reply, max_bytes, ahead).await;
             let mut exchange = Exchange { is_inconclusive, ..exchange };
             let records = exchange.outcomes.iter().map(|outcome| outcome.found.count()).sum();
             let is_partial = !corrections.is_empty();
             self.records_max = next_records_max(self.records_max, records, exchange.bytes(), max_bytes, is_partial);
             let correction = is_partial.then(|| self.correct(self.token.request, corrections, false));
+            slow_read.into_iter().for_each(|read| self.stalls.on_slow_read(read));
+            for Outcome { partition, found, .. } in exchange.outcomes.iter().filter(|it| it.found.bytes == 0) {
+                found.error.iter().for_each(|error| self.stalls.on_failed_read(partition.id, error.clone()));
+            }
             // If there are records, respond at once. The correction needs a commit of its own, and continues in the
             // background.
-            let Some(correction) = correction.filter(|_| exchange.bytes() == 0) else { return Ok(exchange) };
-            let has_ack_error = exchange.outcomes.iter().any(|it| it.ack_error.is_some());
-            if let Some(slow_read) = slow_read.filter(|_| !has_ack_error) {
-                let error = &mut exchange.outcomes[slow_read.index].found.error;
-                // Wait for the slow read, and then try to lock its records again. Another session may take them during
-                // each read, so limit the total time, or this loop could repeat forever.
-                let may_continue = began.elapsed() < self.broker.context.request_timeout();
-                let read = tokio::select! {
-                    biased;
-                    () = ready(()), if !may_continue => None,
-                    () = self.broker.context.shutdown.stopping() => None,
-                    read = slow_read.finish() => Some(read),
-                };
-                match read {
-                    Some(read) if read.found.bytes > 0 || read.found.error.is_none() => ahead = Some(read),
-                    Some(read) => *error = read.found.error,
-                    None => *error = Some(BrokerError::new(ErrorKind::NotReady, "the records are slow to read; retry")),
-                }
-            }
-            let is_corrected = correction.await.unwrap_or(false);
-            if is_corrected && ahead.is_some() {
-                continue;
-            }
-            if exchange.outcomes.iter().any(|outcome| outcome.found.error.is_some()) {
-                // The read has failed and its locks were returned, so the same records are available again. Pause, or
-                // the caller's next wait would end at once and it would retry in a busy loop.
-                sleep(FAILED_READ_DELAY).await;
+            if exchange.bytes() > 0 || max_records == 0 {
                 return Ok(exchange);
             }
-            if !is_corrected || began.elapsed() >= SKIP_TIMEOUT || has_ack_error {
-                // There may be records behind the offsets that had none.
+            let has_ack_error = exchange.outcomes.iter().any(|it| it.ack_error.is_some());
+            let acquiring = || wanted.iter().filter(|it| it.acquires).map(|it| it.partition.id);
+            // Other sessions may take the records during each slow read, so even that wait needs a limit.
+            let deadline = if acquiring().any(|id| self.stalls.is_reading(id)) {
+                began + self.broker.context.request_timeout()
+            } else if acquiring().any(|id| self.stalls.contains(id)) {
+                // Without this pause, the caller would retry the failed read in a busy loop.
+                *stalled_since.get_or_insert_with(Instant::now) + FAILED_READ_PAUSE
+            } else if is_partial {
+                began + SKIP_TIMEOUT
+            } else {
+                return Ok(exchange);
+            };
+            let continues = match correction {
+                // None of the locked offsets gave a record, but the next ones or the other partitions may.
+                Some(correction) => correction.await.unwrap_or(false) && !has_ack_error && Instant::now() < deadline,
+                None => !has_ack_error && self.wait_beside_stalls(max_records, deadline).await,
+            };
+            if !continues {
+                for (outcome, _) in exchange.outcomes.iter_mut().zip(&*wanted).filter(|(_, it)| it.acquires) {
+                    outcome.found.error = self.stalls.cause(outcome.partition.id);
+                }
                 return Ok(Exchange { is_inconclusive: true, ..exchange });
             }
-            // None of the locked offsets had a record, but the next ones may.
         }
+    }
+
+    /// Like [`ShareSession::wait`], but also returns true when the slow read has finished.
+    async fn wait_beside_stalls(&mut self, max_records: u64, deadline: Instant) -> bool {
+        // If this future is dropped, so are the stalls. The next step then simply tries their partitions again.
+        let mut stalls = std::mem::take(&mut self.stalls);
+        let may_succeed = tokio::select! {
+            biased;
+            may_succeed = self.wait(max_records, deadline) => may_succeed,
+            () = stalls.read_finished() => true,
+        };
+        self.stalls = stalls;
+        may_succeed
     }
 
     /// Undoes the locks of the last exchange, whose records the caller will not send.
@@ -254,7 +268,8 @@ impl ShareSession {
         }
         let waiters: Vec<_> = wanted.iter().map(|it| self.waiters_of(&it.partition)).collect();
         let partitions = wanted.iter_mut().map(|Wanted { partition, acks, acquires }| {
-            (partition.id, PartitionStep { acks: std::mem::take(acks), acquires: *acquires, ..Default::default() })
+            let acquires = *acquires && !self.stalls.contains(partition.id);
+            (partition.id, PartitionStep { acks: std::mem::take(acks), acquires, ..Default::default() })
         });
         let mut step = Step { max_records, partitions: partitions.collect(), ..self.empty_step() };
         let observed = add_bounds(&self.broker, &mut step, &waiters, self.format).await;

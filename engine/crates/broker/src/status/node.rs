@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics, NodeShare};
 use walrus_client::protocol::status::{GroupRow, NodeReport, RequestKind};
+use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_context::access::{Operation, Resource, Session, topic_of};
 use walrus_metadata::state::State;
@@ -33,6 +34,11 @@ impl Status {
         let (counters, log, unstable) = (&broker.counters, &broker.log, unstable(&broker.log));
         let applied = *log.context().metadata.applied().borrow();
         let mut failing = log.failures().lasting();
+        failing.extend(broker.context.jobs.lasting());
+        if broker.context.metadata.level() < Level::JOB_REPORTS {
+            // A node of the previous release would reject the whole report.
+            failing.retain(|it| !matches!(it.kind, RequestKind::Job(_)));
+        }
         if broker.security.is_some() {
             // The error may name the dead-letter topic, which the reader of the report may not be allowed to describe.
             failing.iter_mut().filter(|it| it.kind == RequestKind::Deliver).for_each(|it| it.error = None);

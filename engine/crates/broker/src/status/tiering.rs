@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use walrus_client::protocol::metrics::TieringMetrics;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, PartitionId};
+use walrus_context::jobs::JobKind;
 use walrus_lifecycle::tiering::offload::pending_segments;
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{PartitionInfo, PartitionsVersion, Phase, State};
@@ -83,6 +84,7 @@ impl Status {
         let broker = &self.broker;
         let me = broker.context.config.node_id;
         let status = broker.log.remote_storage().map(RemoteStorage::status);
+        let jobs = &broker.context.jobs;
         let has_bucket = status.is_some();
         let status = status.unwrap_or_default();
         broker.context.metadata.view(|state| {
@@ -106,7 +108,7 @@ impl Status {
                 uploaded_bytes: status.uploaded_bytes,
                 downloaded_bytes: status.downloaded_bytes,
                 deleted_objects: status.deleted_objects,
-                offload_failures: status.offload_failures,
+                offload_failures: jobs.errors(JobKind::Offload) + jobs.errors(JobKind::Sweep),
                 read_failures: status.read_failures,
             }
         })

@@ -74,7 +74,7 @@ impl Cluster {
     /// A request whose connection breaks may be sent again, so the broker may execute it twice.
     pub(crate) fn call<R>(&mut self, to: To<'_>, request: &R) -> Result<R::Response, KafkaError>
     where
-        R: Request<Response: 'static>,
+        R: Request<Response: 'static> + Any,
     {
         match to {
             To::Any => self.retry(|cluster| cluster.call_any(request)),
@@ -88,7 +88,7 @@ impl Cluster {
     }
 
     /// Makes one attempt to send a request to the coordinator of a transactional id, for use inside [`Cluster::retry`].
-    pub(crate) fn call_transaction_coordinator<R: Request>(
+    pub(crate) fn call_transaction_coordinator<R: Request + Any>(
         &mut self,
         id: &str,
         request: &R,
@@ -96,7 +96,7 @@ impl Cluster {
         self.call_coordinator(TRANSACTION_KEY, id, request)
     }
 
-    fn call_coordinator<R: Request>(
+    fn call_coordinator<R: Request + Any>(
         &mut self,
         key_type: i8,
         key: &str,
@@ -263,7 +263,7 @@ impl Cluster {
     }
 
     /// Tries each known address once, the configured ones first.
-    fn call_any<R: Request>(&mut self, request: &R) -> Result<R::Response, KafkaError> {
+    fn call_any<R: Request + Any>(&mut self, request: &R) -> Result<R::Response, KafkaError> {
         let configured = self.config.addr.split(',').map(|addr| addr.trim().to_owned());
         let mut seen = BTreeSet::new();
         let mut addrs: Vec<String> =
@@ -279,7 +279,7 @@ impl Cluster {
         self.call_addr(&last, request)
     }
 
-    fn call_node<R: Request>(&mut self, node: i32, request: &R) -> Result<R::Response, KafkaError> {
+    fn call_node<R: Request + Any>(&mut self, node: i32, request: &R) -> Result<R::Response, KafkaError> {
         if !self.nodes.contains_key(&node) {
             self.try_metadata(Some(&[]))?;
         }
@@ -287,7 +287,7 @@ impl Cluster {
         self.call_addr(&addr, request)
     }
 
-    fn call_addr<R: Request>(&mut self, addr: &str, request: &R) -> Result<R::Response, KafkaError> {
+    fn call_addr<R: Request + Any>(&mut self, addr: &str, request: &R) -> Result<R::Response, KafkaError> {
         self.failed.insert(addr.into());
         let idle = self.connections.remove(addr).filter(|connection| !connection.is_expiring());
         let was_idle = idle.is_some();

@@ -1,5 +1,6 @@
 //! One connection to one node: framing, version negotiation and the login.
 
+use std::any::Any;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
@@ -8,8 +9,8 @@ use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::{
-    ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslAuthenticateResponse,
-    SaslHandshakeRequest,
+    ApiKey, ApiVersionsRequest, FindCoordinatorRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest,
+    SaslAuthenticateResponse, SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use walrus_client::{ClientConfig, Login, TokenSource};
@@ -17,6 +18,7 @@ use walrus_security::sasl::ScramClient;
 use walrus_security::tls::ClientStream;
 use walrus_security::{Scram, SecurityError, token};
 
+use super::coordinators::BATCHED_LOOKUP;
 use super::{KafkaError, check, text};
 use crate::failure::{ADD_TLS, CHECK_TLS};
 
@@ -27,7 +29,7 @@ const VERSION_LIMITS: [(ApiKey, i16); 7] = [
     (ApiKey::Fetch, 12),
     (ApiKey::OffsetCommit, 9),
     (ApiKey::OffsetFetch, 7),
-    (ApiKey::FindCoordinator, 3),
+    (ApiKey::FindCoordinator, BATCHED_LOOKUP),
     (ApiKey::DeleteTopics, 5),
     (ApiKey::ApiVersions, 0),
 ];
@@ -189,8 +191,19 @@ impl Connection {
     }
 
     /// Sends a request and waits for its response. The connection is unusable after an error.
-    pub(super) fn call<R: Request>(&mut self, request: &R, config: &ClientConfig) -> Result<R::Response, KafkaError> {
-        let version = self.version::<R>()?;
+    pub(super) fn call<R: Request + Any>(
+        &mut self,
+        request: &R,
+        config: &ClientConfig,
+    ) -> Result<R::Response, KafkaError> {
+        let mut version = self.version::<R>()?;
+        if (request as &dyn Any)
+            .downcast_ref::<FindCoordinatorRequest>()
+            .is_some_and(|it| it.coordinator_keys.is_empty())
+        {
+            // Later versions have only the list of keys.
+            version = version.min(BATCHED_LOOKUP - 1);
+        }
         // A salted password is enough to log in.
         if R::KEY == ApiKey::AlterUserScramCredentials as i16 && self.stream.is_confidential().is_ok_and(|is| !is) {
             return Err(KafkaError::Security(format!("changing users through {} needs TLS{ADD_TLS}", self.addr)));

@@ -4,6 +4,7 @@
 
 mod cluster;
 mod connection;
+mod coordinators;
 mod error;
 pub mod mirror_messages;
 pub(crate) mod settings;
@@ -15,6 +16,7 @@ use kafka_protocol::protocol::StrBytes;
 
 pub(crate) use cluster::{Cluster, To, by_leader};
 pub(crate) use connection::Mechanism;
+pub(crate) use coordinators::group_coordinators;
 pub(crate) use error::{Backoff, KafkaError, check};
 
 /// The timestamp that makes [`Cluster::offsets`] return the log start offset.

@@ -8,9 +8,8 @@ use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartiti
 use kafka_protocol::messages::{DescribeGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest};
 use serde::{Deserialize, Serialize};
 
-use super::reader::all_partitions;
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, by_leader, check, text, topic_name};
+use crate::kafka::{Cluster, KafkaError, To, check, group_coordinators, text, topic_name};
 
 /// Read in a bit set of authorized operations (KIP-430).
 const READ_BIT: i32 = 1 << 3;
@@ -26,19 +25,19 @@ pub(super) struct Committed {
 /// A group's offsets in one topic, by partition.
 pub(super) type Offsets = BTreeMap<i32, Committed>;
 
-/// Returns all groups that the user may describe.
+/// Returns all groups that the user may describe. Fails unless every coordinator is known to have answered.
 pub(super) fn list_groups(cluster: &mut Cluster) -> Result<Vec<ListedGroup>, KafkaError> {
     cluster.retry(|cluster| {
-        let metadata = cluster.metadata(None)?;
-        // Each node lists the groups that it coordinates, so the list is complete only if no coordinator is missing.
-        for topic in metadata.topics.iter().filter(|topic| topic.is_internal) {
-            by_leader(topic, all_partitions(topic))?;
-        }
+        let coordinators = group_coordinators(cluster)?;
         let mut groups = Vec::new();
-        for node in &metadata.brokers {
-            let response = cluster.call(To::Node(node.node_id.0), &ListGroupsRequest::default())?;
+        for node in &coordinators {
+            let response = cluster.call(To::Node(*node), &ListGroupsRequest::default())?;
             check(response.error_code, Some("failed to list the consumer groups"))?;
             groups.extend(response.groups);
+        }
+        // A coordinator that has moved to another broker meanwhile may have been asked on neither.
+        if group_coordinators(cluster)? != coordinators {
+            check(ResponseError::NotCoordinator.code(), Some("the group coordinators keep moving"))?;
         }
         Ok(groups)
     })

@@ -51,11 +51,14 @@ pub(crate) fn connect_timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "connection timed out")
 }
 
-/// True if [`try_send_file`] saves a copy. It also works in the simulation, which copies the range, and nowhere else.
+/// True if [`try_send_file`] usually saves a copy.
 pub const CAN_SEND_FILES: bool = cfg!(all(target_os = "linux", not(feature = "sim")));
+/// Maximum number of bytes that [`try_send_file`] copies at once. What the socket does not accept is read again.
+const COPY_BYTES_MAX: usize = 64 << 10;
 
-/// Sends up to `length` bytes from `position` of a file without copying them, or fails with `WouldBlock`. `file` is
-/// called only if the socket is writable. Returns 0 if it returns `None` or the file cannot be sent this way.
+/// Sends up to `length` bytes from `position` of a file, or fails with `WouldBlock`. Uses `sendfile`, and copies the
+/// bytes where the system or the file system lacks that. `file` is called only if the socket may be writable. Returns 0
+/// if it returns `None`, or if the bytes cannot be read.
 ///
 /// The call blocks unless the range is in the page cache. The socket keeps referring to those pages afterwards, so the
 /// client receives whatever they contain when they are transmitted.
@@ -70,20 +73,21 @@ pub fn try_send_file<'a>(
         use rustix::io::Errno;
         let Some(file) = file() else { return Ok(0) };
         match rustix::fs::sendfile(stream, file, Some(&mut { position }), length) {
+            Ok(sent) => Ok(sent),
             Err(error @ (Errno::AGAIN | Errno::PIPE | Errno::CONNRESET)) => Err(error.into()),
-            sent => Ok(sent.unwrap_or(0)),
+            Err(_) => try_copy_file(stream, file, position, length),
         }
     });
-    #[cfg(feature = "sim")]
-    {
-        let mut bytes = vec![0; length];
-        let read = file().and_then(|file| std::os::unix::fs::FileExt::read_at(file, &mut bytes, position).ok());
-        read.filter(|read| *read > 0).map_or(Ok(0), |read| stream.try_write(&bytes[..read]))
-    }
-    #[cfg(not(any(target_os = "linux", feature = "sim")))]
-    {
-        let _ = (stream, file, position, length);
-        Err(io::ErrorKind::Unsupported.into())
+    #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
+    file().map_or(Ok(0), |file| try_copy_file(stream, file, position, length))
+}
+
+#[cold]
+fn try_copy_file(stream: &TcpStream, file: &File, position: u64, length: usize) -> io::Result<usize> {
+    let mut bytes = vec![0; length.min(COPY_BYTES_MAX)];
+    match std::os::unix::fs::FileExt::read_at(file, &mut bytes, position) {
+        Ok(0) | Err(_) => Ok(0),
+        Ok(read) => stream.try_write(&bytes[..read]),
     }
 }
 

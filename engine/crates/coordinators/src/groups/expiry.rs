@@ -1,11 +1,64 @@
-//! Decides when committed offsets expire. [`Coordinator::maintain`] deletes them.
+//! Decides when committed offsets expire, and has the coordinators delete them.
 
 use std::cell::LazyCell;
+use std::sync::Arc;
 
+use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
+use walrus_common::wall_clock::WallClock;
+use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
+use walrus_partitions::partition::{Partition, Route};
+
+use super::Coordinators;
 use super::coordinator::Coordinator;
 use super::group::Group;
 use super::pending::PendingOffsets;
 use super::records::TopicPartition;
+use crate::state_log::after_error;
+
+/// The job that removes expired offsets, members and groups.
+pub struct GroupCleanupJob {
+    groups: Arc<Coordinators>,
+    clock: WallClock,
+}
+
+impl GroupCleanupJob {
+    pub fn new(groups: Arc<Coordinators>) -> Self {
+        GroupCleanupJob { groups, clock: WallClock::default() }
+    }
+}
+
+impl Job for GroupCleanupJob {
+    fn pace(&self) -> Pace {
+        Pace::every(self.groups.context.check_interval(), 1)
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        let GroupCleanupJob { groups, clock } = self;
+        Box::pin(async move {
+            let retention_ms = groups.context.config.group_retention_ms;
+            clock.observe(now_ms(), Instant::now());
+            // Expire nothing while the wall clock has recently jumped. A jump forwards would make recent offsets look
+            // old.
+            let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
+            let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
+            // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
+            for partition in groups.partitions() {
+                let subject = Subject::Partition(partition.id);
+                let input = (groups.for_partition(&partition), partition, cutoff_ms);
+                groups.context.jobs.submit(JobKind::GroupCleanup, subject, input, clean_up);
+            }
+            Ok(Outcome::Done)
+        })
+    }
+}
+
+async fn clean_up((coordinator, partition, cutoff_ms): (Arc<Coordinator>, Arc<Partition>, u64)) -> JobResult {
+    if partition.route() == Route::Wait {
+        return Ok(Outcome::Postponed);
+    }
+    coordinator.maintain(cutoff_ms).await.map_or_else(|_| after_error(&partition), |()| Ok(Outcome::Done))
+}
 
 impl Coordinator {
     /// Returns the partitions whose offsets have expired or that were deleted. May name a partition twice.

@@ -12,7 +12,7 @@
 mod classic;
 mod consumer;
 mod coordinator;
-mod expiry;
+pub mod expiry;
 #[cfg(test)]
 mod golden;
 mod group;
@@ -26,22 +26,18 @@ mod state;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
-use tokio::time::Instant;
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u64;
 use walrus_common::types::PartitionId;
-use walrus_common::wall_clock::WallClock;
 use walrus_context::Context;
 use walrus_context::budget::Budget;
 use walrus_partitions::Log;
-use walrus_partitions::partition::{Partition, Route};
+use walrus_partitions::partition::Partition;
 use walrus_partitions::transactions::VerifyError;
 
 pub use self::consumer::{
@@ -249,28 +245,8 @@ impl Coordinators {
 
     async fn run_until_stopped(self: Arc<Self>) {
         tokio::select! {
-            () = self.maintain_all() => {}
             () = self.evict_deleted_users() => {}
             () = self.context.shutdown.stopping() => {}
-        }
-    }
-
-    async fn maintain_all(&self) {
-        let retention_ms = self.context.config.group_retention_ms;
-        let mut clock = WallClock::default();
-        loop {
-            tokio::time::sleep(Duration::from_millis(self.context.config.monitor_check_ms)).await;
-            clock.observe(now_ms(), Instant::now());
-            // Expire nothing while the wall clock has recently jumped. A jump forwards would make recent offsets look
-            // old.
-            let trusted_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
-            let cutoff_ms = trusted_ms.map_or(0, |now_ms| now_ms.saturating_sub(retention_ms));
-            // Includes the partitions that other nodes lead: their coordinators release the state they still hold.
-            for partition in self.partitions().iter().filter(|partition| partition.route() != Route::Wait) {
-                let coordinator = self.for_partition(partition);
-                // After an error, either another node has taken over or the next pass retries.
-                let _ = coordinator.maintain(cutoff_ms).await;
-            }
         }
     }
 

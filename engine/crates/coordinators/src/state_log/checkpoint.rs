@@ -1,14 +1,15 @@
 //! Keeps the log short. A checkpoint appends the current state again, interleaved with new events, and then trims the
 //! older records.
 
-use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use walrus_common::records::kafka::Entry;
 use walrus_common::types::Offset;
+use walrus_context::jobs::{BoxFuture, JobKind, JobResult, Outcome, Subject};
 use walrus_metadata::state::Command;
 
-use super::{NotLeader, Replayed, StateLog, StateMachine};
+use super::{NotLeader, Replayed, StateLog, StateMachine, after_error};
 
 /// A checkpoint appends at most this many entries at once.
 const CHECKPOINT_KEYS_MAX: usize = 1000;
@@ -26,22 +27,27 @@ impl<S: StateMachine> StateLog<S> {
 
     pub(super) fn start_checkpoint(self: &Arc<Self>, replayed: &mut Replayed<S>, upto: Offset) {
         replayed.bytes = 0;
-        let checkpointing: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(Arc::clone(self).checkpoint(upto));
-        tokio::spawn(checkpointing);
+        // Rewriting a large state can fill a segment. That rollover must not ask for another checkpoint, or they would
+        // follow each other forever.
+        if !self.is_checkpointing.swap(true, Ordering::Relaxed) {
+            let subject = Subject::Partition(self.partition.id);
+            self.context.jobs.submit(JobKind::Checkpoint, subject, (Arc::clone(self), upto), Self::checkpoint);
+        }
     }
 
     /// Appends each entry's current state, and then trims the log before `upto`.
-    async fn checkpoint(self: Arc<Self>, upto: Offset) {
-        // Run one checkpoint at a time. Rewriting a large state can fill a segment, and that rollover would otherwise
-        // start another checkpoint.
-        let Ok(_checkpointing) = self.checkpointing.try_lock() else { return };
-        // After a failure, a later rollover tries again.
-        if self.rewrite().await.is_ok() {
-            let trim = Command::Trim { partition_id: self.partition.id, upto, configured: None };
-            if let Err(error) = self.context.metadata.propose(trim).await {
-                tracing::warn!(partition = %self.partition.name, %error, "failed to trim the log after a checkpoint");
-            }
-        }
+    fn checkpoint((log, upto): (Arc<Self>, Offset)) -> BoxFuture<'static, JobResult> {
+        Box::pin(async move {
+            let outcome = if log.rewrite().await.is_ok() {
+                let trim = Command::Trim { partition_id: log.partition.id, upto, configured: None };
+                log.context.metadata.propose(trim).await?;
+                Outcome::Done
+            } else {
+                after_error(&log.partition)?
+            };
+            log.is_checkpointing.store(outcome == Outcome::Postponed, Ordering::Relaxed);
+            Ok(outcome)
+        })
     }
 
     /// Appends the current state of all entries.

@@ -13,15 +13,17 @@ use walrus_common::collections::SmallMap;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_common::wall_clock::WallClock;
+use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
 use walrus_partitions::Log;
 use walrus_partitions::partition::Route;
 use walrus_partitions::transactions::{MARKERS_MAX, MarkerRequest, MarkerTarget, marker_target, write_markers};
 
-use super::TransactionError;
 use super::coordinator::Coordinator;
 use super::record::Record;
 use super::state::{Event, RETENTION_MS_MIN};
+use super::{Coordinators, TransactionError};
 use crate::batcher::Call;
+use crate::state_log::after_error;
 
 /// Bounds on the delay before a failed step is retried. A change of leader ends the delay.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
@@ -46,10 +48,6 @@ impl Call for WriteMarkers {
 impl Coordinator {
     /// Runs until it is cancelled. Loads the state as soon as this node leads, and drops it when another one does.
     pub(super) async fn run(self: Arc<Self>) {
-        tokio::join!(self.end_transactions(), self.clean_up_periodically());
-    }
-
-    async fn end_transactions(self: &Arc<Self>) {
         let mut completing = JoinSet::new();
         // Observe the wall clock even while this node is a follower. The clock is trusted only after it has run for a
         // while without a jump, and this way it usually is by the time this node takes over.
@@ -182,24 +180,6 @@ impl Coordinator {
         Ok(Some(failed))
     }
 
-    async fn clean_up_periodically(&self) {
-        let mut clock = WallClock::default();
-        loop {
-            tokio::time::sleep(Duration::from_millis(self.shared.context.config.monitor_check_ms)).await;
-            clock.observe(now_ms(), Instant::now());
-            // Expire nothing while the wall clock has recently jumped. A jump forwards would make active ids look idle.
-            let now_ms = clock.trusted(RETENTION_MS_MIN);
-            // After any other error, either another node has taken over or the next pass retries.
-            if self.partition.is_led_here() && self.clean_up(now_ms).await == Err(TransactionError::NoCoordinator) {
-                tracing::error!(
-                    partition = %self.partition.name,
-                    "the transaction coordinator is unavailable because its log has lost records; see \"Lost \
-                     coordinator state\" in docs/transactions.md"
-                );
-            }
-        }
-    }
-
     async fn clean_up(&self, now_ms: Option<u64>) -> Result<(), TransactionError> {
         loop {
             let count = self.state.change(|state, _| {
@@ -212,5 +192,53 @@ impl Coordinator {
                 return Ok(());
             }
         }
+    }
+}
+
+/// The job that deletes idle transactional ids.
+pub struct TransactionCleanupJob {
+    coordinators: Arc<Coordinators>,
+    clock: WallClock,
+}
+
+impl TransactionCleanupJob {
+    pub fn new(coordinators: Arc<Coordinators>) -> Self {
+        TransactionCleanupJob { coordinators, clock: WallClock::default() }
+    }
+}
+
+impl Job for TransactionCleanupJob {
+    fn pace(&self) -> Pace {
+        Pace::every(self.coordinators.shared.context.check_interval(), 1)
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        Box::pin(async move {
+            self.clock.observe(now_ms(), Instant::now());
+            // Expire nothing while the wall clock has recently jumped. A jump forwards would make active ids look idle.
+            let now_ms = self.clock.trusted(RETENTION_MS_MIN);
+            for coordinator in self.coordinators.all().iter().filter(|it| it.partition.is_led_here()) {
+                let subject = Subject::Partition(coordinator.partition.id);
+                let input = (Arc::clone(coordinator), now_ms);
+                coordinator.shared.context.jobs.submit(JobKind::TransactionCleanup, subject, input, clean_up);
+            }
+            Ok(Outcome::Done)
+        })
+    }
+}
+
+async fn clean_up((coordinator, now_ms): (Arc<Coordinator>, Option<u64>)) -> JobResult {
+    match coordinator.clean_up(now_ms).await {
+        Ok(()) => Ok(Outcome::Done),
+        // The status has this as `coordinator_damaged`, which must end as soon as the operator accepts the loss.
+        Err(TransactionError::NoCoordinator) => {
+            tracing::error!(
+                partition = %coordinator.partition.name,
+                "the transaction coordinator is unavailable because its log has lost records; see \"Lost coordinator \
+                 state\" in docs/transactions.md"
+            );
+            Ok(Outcome::Postponed)
+        }
+        Err(_) => after_error(&coordinator.partition),
     }
 }

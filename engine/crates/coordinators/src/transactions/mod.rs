@@ -31,6 +31,7 @@ use walrus_partitions::Log;
 use walrus_partitions::partition::{Partition, Route};
 use walrus_partitions::transactions::{BoxFuture, Verification, Verifier, VerifyError, unstable};
 
+pub use self::background::TransactionCleanupJob;
 use self::background::WriteMarkers;
 pub use self::coordinator::Coordinator;
 use self::peers::{Verified, Verify};

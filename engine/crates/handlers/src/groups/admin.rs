@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
+use crate::find_coordinator::lacks_coordinator;
 use walrus_context::access::{Operation, Resource, audit};
 use walrus_coordinators::groups::{Description, GroupError, GroupType};
-use walrus_partitions::partition::Route;
 use walrus_server::kafka::errors::Code;
 use walrus_server::kafka::handler::RequestContext;
 use walrus_server::kafka::messages::groups::{
@@ -21,9 +21,9 @@ pub(crate) async fn list_groups<'a>(
     let ListGroupsRequest { states_filter, types_filter } = request;
     let broker = &context.broker;
     let mut all = Vec::new();
-    // Groups whose coordinator is changing would be missing. Return an error, so that the client retries instead of
-    // trusting a partial list.
-    let is_changing = broker.groups.partitions().iter().any(|partition| partition.route() == Route::Wait);
+    // Groups whose coordinator is changing or down would be missing. Return an error, so that the client retries
+    // instead of trusting a partial list.
+    let is_changing = broker.groups.partitions().iter().any(|partition| lacks_coordinator(broker, partition.route()));
     let mut error_code = if is_changing { Code::CoordinatorNotAvailable } else { Code::None };
     for coordinator in broker.groups.here() {
         match coordinator.list().await {

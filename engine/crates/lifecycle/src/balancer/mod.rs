@@ -20,6 +20,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::types::NodeId;
+use walrus_context::jobs::{BoxFuture, Job, JobResult, Outcome, Pace};
 use walrus_metadata::balance::{Handover, Leases, plan_handovers};
 use walrus_partitions::rpc::call;
 use walrus_partitions::rpc::messages::{ReplicaReport, ReplicaRequest, ReplicaResponse};
@@ -45,22 +46,40 @@ struct Balancer {
     balanced: Option<(Basis, Instant)>,
 }
 
-/// Plans whenever this node is the Raft leader, and carries out requests, until the broker stops.
-pub async fn run(log: Arc<Log>) {
-    let rounds = async {
-        let (mut balancer, mut critical_rack) = (Balancer::default(), None);
-        loop {
-            tokio::time::sleep(pacing::interval(&log.context().config)).await;
-            warn_of_critical_rack(&log, &mut critical_rack);
-            match log.context().metadata.leases().filter(|_| log.context().metadata.view(|state| state.nodes.len() > 1))
-            {
-                Some(leases) => balancer.round(&log, &leases).await,
-                None => balancer = Balancer::default(),
-            }
-        }
-    };
+/// The job that plans handovers whenever this node is the Raft leader.
+pub struct BalanceJob {
+    log: Arc<Log>,
+    balancer: Balancer,
+    critical_rack: Option<String>,
+}
+
+impl BalanceJob {
+    pub fn new(log: Arc<Log>) -> Self {
+        BalanceJob { log, balancer: Balancer::default(), critical_rack: None }
+    }
+}
+
+impl Job for BalanceJob {
+    fn pace(&self) -> Pace {
+        Pace::every(pacing::interval(&self.log.context().config), 1)
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        Box::pin(async move {
+            warn_of_critical_rack(&self.log, &mut self.critical_rack);
+            let metadata = &self.log.context().metadata;
+            let Some(leases) = metadata.leases().filter(|_| metadata.view(|state| state.nodes.len() > 1)) else {
+                self.balancer = Balancer::default();
+                return Ok(Outcome::Done);
+            };
+            self.balancer.round(&self.log, &leases).await
+        })
+    }
+}
+
+/// Carries out the requests for handovers until the broker stops.
+pub async fn serve_handovers(log: Arc<Log>) {
     tokio::select! {
-        () = rounds => {}
         () = serve(&log) => {}
         () = log.context().shutdown.stopping() => {}
     }
@@ -99,7 +118,7 @@ pub(crate) fn all_running(
 }
 
 impl Balancer {
-    async fn round(&mut self, log: &Arc<Log>, leases: &Leases) {
+    async fn round(&mut self, log: &Arc<Log>, leases: &Leases) -> JobResult {
         let nodes = log.context().metadata.view(|state| leases.usable(state));
         let reports = brief_reports(log, nodes.keys().copied().collect_ordered(), true).await;
         let (now, interval) = (Instant::now(), pacing::interval(&log.context().config));
@@ -114,10 +133,10 @@ impl Balancer {
         {
             (self.backoff, self.has_caught_up) = (Backoff::default(), false);
             self.balanced = None;
-            return;
+            return Ok(Outcome::Postponed);
         }
         if !self.backoff.is_over(interval, now) {
-            return;
+            return Ok(Outcome::Postponed);
         }
         let basis = log.context().metadata.view(|state| Basis::new(state, nodes, self.loads.busy()));
         // Count this round as a balanced check only if it considers every node. `cluster rebalance` waits for that
@@ -126,8 +145,11 @@ impl Balancer {
         let checks = u64::from(log.context().metadata.view(|state| leases.covers_all_nodes(state)));
         let count_check = || log.balance().update(|progress| progress.balanced_checks += checks);
         match &self.balanced {
-            Some((known, _)) if *known == basis => return count_check(),
-            Some((_, at)) if now - *at < basis.pause(interval) => return,
+            Some((known, _)) if *known == basis => {
+                count_check();
+                return Ok(Outcome::Done);
+            }
+            Some((_, at)) if now - *at < basis.pause(interval) => return Ok(Outcome::Postponed),
             _ => {}
         }
         let plan = log
@@ -141,12 +163,16 @@ impl Balancer {
         } else {
             count_check();
         }
-        if request(log, plan.handovers).await && !plan.is_partial {
+        if !request(log, plan.handovers).await {
+            return Err("a node has not handed over its partitions; the log names it".into());
+        }
+        if !plan.is_partial {
             self.has_caught_up = true;
             if partitions > 0 {
                 self.backoff.start(interval, now);
             }
         }
+        Ok(Outcome::Done)
     }
 }
 

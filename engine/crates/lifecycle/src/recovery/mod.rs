@@ -28,6 +28,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{Epoch, NodeId, Offset, SegmentUid};
 use walrus_metadata::state::{Closing, Command, Phase, Replica, SegmentAt};
 use walrus_partitions::Log;
+use walrus_partitions::producer_replay::filter_for_seal;
 use walrus_partitions::replication::local_replicas::LOST_AFTER;
 use walrus_partitions::replication::messages::Spec;
 use walrus_partitions::replication::quorum::{End, FenceResult, end};
@@ -462,12 +463,18 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
         Progress::Decided(closing) => {
             let segment = log.replicas().get(closing.segment.uid).map(|replica| replica.segment);
             let max_time_ms = segment.as_ref().map_or(i64::MAX, |segment| segment.max_time_ms(closing.count));
+            let producers = segment.as_ref().and_then(|segment| filter_for_seal(log, segment, closing.count));
             let holes = segment.map(|segment| segment.holes(closing.count)).unwrap_or_default();
-            Some(Closing { max_time_ms: Some(max_time_ms), holes, ..Closing::clone(closing) })
+            Some(Closing { max_time_ms: Some(max_time_ms), holes, producers, ..Closing::clone(closing) })
         }
         _ => None,
     });
-    let closings: Vec<Closing> = decided.take(CLOSINGS_MAX).collect();
+    let mut weight = 0;
+    let fits = |closing: &Closing| {
+        weight += closing.weight();
+        weight <= CLOSINGS_MAX
+    };
+    let closings: Vec<Closing> = decided.take_while(fits).collect();
     if closings.is_empty() {
         return false;
     }

@@ -1,13 +1,11 @@
 //! Fetches the batches of a sealed segment from other nodes or the bucket, and writes them to the local replica.
 //! Records that no copy has become a gap.
 
-use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::level::Level;
@@ -17,14 +15,13 @@ use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, SegmentInfo};
 use walrus_partitions::claim::Pin;
 use walrus_partitions::partition::Partition;
-use walrus_partitions::replication::local_replicas::LOST_AFTER;
 use walrus_partitions::rpc::call;
 use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
-use walrus_partitions::{Log, rollover, throttle};
+use walrus_partitions::{Log, throttle};
 use walrus_store::{BatchError, Segment, StoreError};
 
 use super::limits::{FETCH_BYTES, Limits};
-use super::{Job, Kind};
+use super::{Kind, Repair};
 use crate::data_loss;
 use crate::tiering::copies;
 
@@ -66,13 +63,13 @@ pub(super) async fn pull(
     limits: &Limits,
     partition: &Arc<Partition>,
     segment: &Segment,
-    job: &Job,
+    repair: &Repair,
 ) -> io::Result<Repaired> {
     let count = segment.sealed_count().unwrap_or(0);
     while segment.local_end() < count {
-        match pull_next(log, limits, partition, segment, job).await {
+        match pull_next(log, limits, partition, segment, repair).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if give_up(log, partition, segment, &job.info, segment.local_end()).await?.is_none() {
+                if give_up(log, partition, segment, &repair.info, segment.local_end()).await?.is_none() {
                     return Ok(Repaired::Shortened);
                 }
             }
@@ -92,7 +89,14 @@ async fn give_up(
     from: u64,
 ) -> io::Result<Option<u64>> {
     let handle = segment.clone();
-    let own = blocking(move || handle.examine(from)).await?.next;
+    // Shortening the segment would cut its summary, which tells how the transactions before the damage have ended. They
+    // would all count as aborted. With placeholders up to its end, the segment keeps its count and its summary.
+    let keeps_count = log.context().metadata.level() >= Level::TRANSACTIONS_AT_GAPS && partition.is_transactional();
+    let own = blocking(move || match handle.examine(from)?.next {
+        None if keeps_count => handle.summarized_end(),
+        next => Ok(next),
+    });
+    let own = own.await?;
     let Some(next) = data_loss::record(log, partition, info, from, own).await? else { return Ok(None) };
     let epoch = info.epoch.max(segment.fence_epoch());
     let segment = segment.clone();
@@ -112,32 +116,32 @@ pub(super) async fn pull_next(
     limits: &Limits,
     partition: &Arc<Partition>,
     segment: &Segment,
-    job: &Job,
+    repair: &Repair,
 ) -> io::Result<()> {
-    let Fetched::Batches { bytes, .. } = fetch(log, partition, &job.info, segment.local_end()).await? else {
-        return wait_for_throttle(log, job.uid()).await;
+    let Fetched::Batches { bytes, .. } = fetch(log, partition, &repair.info, segment.local_end()).await? else {
+        return wait_for_throttle(log, repair.uid()).await;
     };
     let length = bytes.len();
-    let epoch = job.info.epoch.max(segment.fence_epoch());
+    let epoch = repair.info.epoch.max(segment.fence_epoch());
     let segment = segment.clone();
     blocking(move || store(&segment, epoch, &bytes)).await?;
     // Pin the segment only after some bytes have been stored. A copy that fails every time, as on a full disk, would
     // otherwise stop every compaction pass without ever finishing.
-    if needs_pin(job) {
-        job.pin.get_or_init(|| Pin::new(log, partition, job.info.number));
+    if needs_pin(repair) {
+        repair.pin.get_or_init(|| Pin::new(log, partition, repair.info.number));
     }
     limits.throttle(length).await;
     Ok(())
 }
 
-/// Returns true if compaction could keep the job from ever finishing.
+/// Returns true if compaction could keep the repair from ever finishing.
 ///
 /// That applies only to the adoption of a file that compaction has written, because every pass replaces such a file
 /// again. A node that is already in the replica set needs no pin, since it receives the next output. An original file
 /// is replaced only once, so at most one copy of it is wasted. Rollovers also keep creating original files, so pinning
 /// those could block compaction indefinitely.
-fn needs_pin(job: &Job) -> bool {
-    job.kind == Kind::Adopt && job.info.rewrite != 0 && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
+fn needs_pin(repair: &Repair) -> bool {
+    repair.kind == Kind::Adopt && repair.info.rewrite != 0 && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
 }
 
 fn store(segment: &Segment, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError> {
@@ -213,43 +217,6 @@ async fn wait_for_throttle(log: &Log, uid: SegmentUid) -> io::Result<()> {
     tokio::time::sleep(throttle::RETRY).await;
     let exists = log.context().metadata.view(|state| state.segment(uid).is_some());
     if exists { Ok(()) } else { Err(io::Error::other("the segment was deleted or compacted during the repair")) }
-}
-
-/// Repairs the damage that reads have met. `unreadable` has the time of the first device error of each replica.
-pub(super) async fn repair_reported_corruption(
-    log: &Arc<Log>,
-    limits: &Limits,
-    unreadable: &mut HashMap<SegmentUid, Instant>,
-) {
-    log.context().metadata.view(|state| unreadable.retain(|uid, _| state.segment(*uid).is_some()));
-    for (uid, index) in log.replicas().take_corruption() {
-        let Some(partition) = log.partitions().by_id(uid.partition_id) else { continue };
-        let info = log.context().metadata.view(|state| state.segment(uid).cloned());
-        let (Some(segment), Some(info)) = (partition.segment(uid), info) else { continue };
-        let handle = segment.clone();
-        let Ok(examined) = exec::spawn_blocking(move || handle.examine(index)).await else { continue };
-        let has_bad_sector = examined.as_ref().is_err_and(StoreError::is_device_error);
-        // If the damage extends further, later reads will report it.
-        let damaged = examined.map_or_else(|_| std::iter::once(index..index + 1).collect(), |found| found.damaged);
-        let Err(error) = repair_ranges(log, limits, &partition, &segment, &info, damaged).await else {
-            unreadable.remove(&uid);
-            continue;
-        };
-        tracing::info!(partition = %partition.name, segment = %uid, index, %error, "failed to repair corrupt records");
-        if !info.is_sealed() && partition.led_segment().is_some_and(|led| led.spec().uid == uid) {
-            // The repair failed in the open segment. If no replica has the records, they must be recorded as a gap,
-            // which is possible only in a sealed segment. So seal it.
-            rollover::start(log, &partition, &segment, None);
-        } else if has_bad_sector && unreadable.entry(uid).or_insert_with(Instant::now).elapsed() >= LOST_AFTER {
-            tracing::error!(partition = %partition.name, segment = %uid, "discarding the unreadable part of a replica");
-            unreadable.remove(&uid);
-            let store = log.store().clone();
-            // If this fails, the next read reports the replica again.
-            if let Err(error) = blocking(move || store.salvage(uid)).await {
-                tracing::warn!(partition = %partition.name, segment = %uid, %error, "failed to salvage a replica; will retry");
-            }
-        }
-    }
 }
 
 /// Overwrites the corrupt ranges with batches from another copy, or with placeholders if there is none.

@@ -193,9 +193,9 @@ fn report(storage: &RemoteStorage, problem: String, has_conflict: bool) -> Optio
     None
 }
 
-/// Commits and writes a new token, and deletes the outdated ones. Returns false if the folder is not usable.
-pub(super) async fn renew(log: &Log, storage: &RemoteStorage) -> Result<bool, BrokerError> {
-    let Some(Found { names, mut tokens, has_current }) = inspect(log, storage).await else { return Ok(false) };
+/// Commits and writes a new token. Returns the keys of the outdated ones, or `None` if the folder is not usable.
+pub(super) async fn renew(log: &Log, storage: &RemoteStorage) -> Result<Option<Vec<String>>, BrokerError> {
+    let Some(Found { names, mut tokens, has_current }) = inspect(log, storage).await else { return Ok(None) };
     let folder = storage.folder();
     let key_of = |token| format!("{}/{}", folder.owner_folder(), name_of(token));
     let write = async |token| {
@@ -211,14 +211,12 @@ pub(super) async fn renew(log: &Log, storage: &RemoteStorage) -> Result<bool, Br
         let nonce = random::random_u64().map_err(|error| BrokerError::new(ErrorKind::Internal, error.to_string()))?;
         let token = OwnerToken { sequence: tokens.current.map_or(1, |current| current.sequence + 1), nonce };
         if log.context().metadata.propose(Command::RenewOwnerToken { token }).await? == Outcome::Stale {
-            return Ok(false);
+            return Ok(None);
         }
         write(token).await?;
         tokens = OwnerTokens { current: Some(token), previous: tokens.current };
         let Some(previous) = tokens.previous else { continue };
-        for outdated in names.iter().filter_map(|name| parse(name)).filter(|old| old.sequence < previous.sequence) {
-            folder.objects().delete(&key_of(outdated)).await?;
-        }
-        return Ok(true);
+        let outdated = names.iter().filter_map(|name| parse(name)).filter(|old| old.sequence < previous.sequence);
+        return Ok(Some(outdated.map(key_of).collect()));
     }
 }

@@ -11,8 +11,8 @@ use walrus_security::Secret;
 use walrus_security::access::Change;
 
 use super::{
-    CompactionStep, CursorInfo, Incarnation, NodeInfo, OwnerToken, Replica, SecurityMode, SettingValues, ThrottleRates,
-    TopicConfig,
+    CompactionStep, CursorInfo, Incarnation, NodeInfo, OwnerToken, ProducerFilter, Replica, SecurityMode,
+    SettingValues, ThrottleRates, TopicConfig,
 };
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
@@ -82,9 +82,17 @@ pub struct Closing {
     /// The segment's holes, by index.
     #[serde(default, skip_serializing_if = "Holes::is_empty")]
     pub holes: Holes,
+    /// The segment's idempotent producers, if it has few replicas and they are known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub producers: Option<ProducerFilter>,
 }
 
 impl Closing {
+    /// Returns about how many plain closings would take as much of a command, which is limited in size.
+    pub fn weight(&self) -> usize {
+        1 + self.producers.as_ref().map_or(0, |producers| producers.size() / 16)
+    }
+
     /// Returns a rollover without loss that leaves the replicas as they are, and the next placement to the Raft leader.
     pub fn new(segment: SegmentAt, count: u64, bytes: u64) -> Self {
         Closing {
@@ -92,6 +100,7 @@ impl Closing {
             count,
             bytes,
             possible_loss: false,
+            producers: None,
             index_limit: None,
             holders: None,
             next: Placement::default(),
@@ -249,7 +258,7 @@ pub enum Command {
         /// Number of surviving records, counted from the start of the segment.
         left: u64,
     },
-    /// Records that no copy of a sealed segment has these records, although one has later ones.
+    /// Records that no copy of a sealed segment has these records. The segment keeps its count.
     RecordGap {
         uid: SegmentUid,
         /// The replicas that were inspected. Must equal the segment's replica set.
@@ -259,6 +268,9 @@ pub enum Command {
     },
     /// Records that an operator has given up these evicted records.
     RecordEvictedLoss { partition_id: PartitionId, offsets: Range<Offset> },
+    /// Records that a gap has aborted the transactions that were open there. `offsets` go from their first record to
+    /// the gap.
+    RecordAbortedByLoss { partition_id: PartitionId, offsets: Range<Offset> },
     /// Records that an operator knows of each partition's losses up to this count.
     AcceptLosses { partitions: Vec<(PartitionId, u64)> },
     /// Deletes the sealed or evicted segments that end at or below an offset.

@@ -62,7 +62,7 @@ impl State {
         let changed = self.commands;
         let Some(partition) = self.partitions.get_mut(&uid.partition_id) else { return Outcome::Stale };
         let meant = partition.segments.by_file(uid).filter(|segment| {
-            let is_inside = matches!(segment.phase, Phase::Sealed { count, .. } if records.end < count);
+            let is_inside = matches!(segment.phase, Phase::Sealed { count, .. } if records.end <= count);
             is_inside && !records.is_empty() && segment.replicas == replicas
         });
         let Some(base_offset) = meant.map(|segment| segment.base_offset) else { return Outcome::Stale };
@@ -81,6 +81,17 @@ impl State {
         }
         partition.add_exact_gap(evicted);
         partition.changed = changed;
+        Outcome::Applied(vec![true])
+    }
+
+    pub(super) fn record_aborted_by_loss(&mut self, id: PartitionId, offsets: &Range<Offset>) -> Outcome {
+        let partition = self.partitions.get_mut(&id).filter(|partition| partition.is_unreported_abort(offsets));
+        let Some(partition) = partition else { return Outcome::Stale };
+        partition.aborted_by_loss.retain(|known| known.next != offsets.end);
+        let at = partition.aborted_by_loss.partition_point(|known| known.next < offsets.end);
+        partition.aborted_by_loss.insert(at, Loss { from: offsets.start, next: offsets.end, exact: false });
+        // An operator who has accepted the gap did not know that it reaches this far.
+        partition.accepted_losses = partition.accepted_losses.min(partition.losses.saturating_sub(1));
         Outcome::Applied(vec![true])
     }
 
@@ -108,6 +119,12 @@ impl PartitionInfo {
     /// accepted its losses.
     pub fn has_open_loss(&self) -> bool {
         self.lost.iter().any(|loss| loss.next > self.log_start_offset) && self.losses > self.accepted_losses
+    }
+
+    /// Returns true if a transaction with these `offsets` ends at a gap, and `aborted_by_loss` does not cover it yet.
+    pub fn is_unreported_abort(&self, offsets: &Range<Offset>) -> bool {
+        self.lost.iter().any(|gap| (gap.from..gap.next).contains(&offsets.end))
+            && !self.aborted_by_loss.iter().any(|known| known.from <= offsets.start && offsets.end <= known.next)
     }
 
     /// Returns the base offset of the successor of a segment that ends after `count` records. After a possible loss,
@@ -169,6 +186,7 @@ impl PartitionInfo {
     pub(crate) fn drop_passed_gaps(&mut self) {
         let mut first = self.stored_from();
         self.holes.keep(first.0..u64::MAX);
+        self.aborted_by_loss.retain(|aborted| aborted.next > first);
         let passed = self.lost.iter().rposition(|loss| {
             let is_passed = loss.next < first;
             first = first.min(loss.from);

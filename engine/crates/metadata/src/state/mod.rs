@@ -23,6 +23,7 @@ mod offload;
 mod owners;
 mod partition;
 mod partitions;
+mod producers;
 mod racks;
 pub mod seal_times;
 mod security;
@@ -53,6 +54,7 @@ pub use self::owners::{Held, OwnerIndex};
 use self::partition::open_segment;
 pub use self::partition::{PartitionInfo, Phase, Replica, SegmentInfo};
 pub use self::partitions::{PartitionIndex, Partitions, PartitionsVersion, Totals};
+pub use self::producers::ProducerFilter;
 pub use self::security::{SecurityMode, SecurityModes};
 pub use self::segments::{ChainVersion, Segments};
 pub use self::survivor::{Holdings, Remains};
@@ -166,6 +168,9 @@ impl State {
             Command::RecordLoss { uid, replicas, count, left } => self.record_loss(*uid, replicas, *count, *left),
             Command::RecordGap { uid, replicas, records } => self.record_gap(*uid, replicas, records),
             Command::RecordEvictedLoss { partition_id, offsets } => self.record_evicted_loss(*partition_id, offsets),
+            Command::RecordAbortedByLoss { partition_id, offsets } => {
+                self.record_aborted_by_loss(*partition_id, offsets)
+            }
             Command::AcceptLosses { partitions } => {
                 Outcome::Applied(partitions.iter().map(|(id, losses)| self.accept_losses(*id, *losses)).collect())
             }

@@ -10,8 +10,8 @@ use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, parti
 use super::cursors::{CursorInfo, move_cursors};
 use super::survivor::SEGMENTS_SKIPPED;
 use super::{
-    Closing, CompactionState, EvictedBatch, Incarnation, Loss, Offloaded, Outcome, Placement, SegmentAt, Segments,
-    State, TopicConfig, TransactionBounds,
+    Closing, CompactionState, EvictedBatch, Incarnation, Loss, Offloaded, Outcome, Placement, ProducerFilter,
+    SegmentAt, Segments, State, TopicConfig, TransactionBounds,
 };
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
@@ -135,6 +135,10 @@ pub struct PartitionInfo {
     /// The gaps that retention has not passed yet, in offset order.
     #[serde(default)]
     pub lost: Vec<Loss>,
+    /// The ranges before gaps in which intact transactional records count as aborted, because their marker may have
+    /// been lost. They are reported like gaps, but readers do not skip them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aborted_by_loss: Vec<Loss>,
     /// Number of certain or possible data loss events, including those that retention has passed.
     pub losses: u64,
     /// The value of `losses` that an operator has last accepted.
@@ -163,6 +167,9 @@ pub struct PartitionInfo {
     /// The evicted batches that a producer may still retry, in order. `None` if only the bucket can tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evicted_batches: Option<Vec<EvictedBatch>>,
+    /// The producers of the latest segments that have few replicas, with their segment numbers in ascending order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub segment_producers: Vec<(u64, ProducerFilter)>,
 }
 
 impl PartitionInfo {
@@ -192,6 +199,8 @@ impl PartitionInfo {
             offloaded: self.offloaded.clone(),
             before_loss: self.before_loss.clone(),
             evicted_batches: self.evicted_batches.clone(),
+            aborted_by_loss: self.aborted_by_loss.clone(),
+            segment_producers: self.segment_producers.clone(),
             ..*self
         }
     }
@@ -236,6 +245,9 @@ impl State {
         next.number = last.number + 1;
         next.base_offset = tail;
         next.epoch = last.epoch.next();
+        if let Some(producers) = &closing.producers {
+            partition.record_producers(last.number, producers.clone(), at_ms);
+        }
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
             (last.max_time_ms, last.ahead_ms) = (closing.max_time_ms, closing.ahead_ms);

@@ -138,6 +138,8 @@ impl State {
                 offloaded: None,
                 before_loss: None,
                 evicted_batches: None,
+                aborted_by_loss: Vec::new(),
+                segment_producers: Vec::new(),
                 transactions: None,
                 compaction: super::CompactionState::default(),
                 changed: number,

@@ -52,6 +52,8 @@ pub enum NotReady {
     NoLease,
     /// The state of the idempotent producers is not loaded.
     UnknownProducers,
+    /// The state lacks a segment to which this producer may have written.
+    UnreadProducer,
     /// The open transactions are not known.
     UnknownTransactions,
 }
@@ -93,6 +95,7 @@ impl Log {
         let failed = |error: &BrokerError| self.failed_for_some_writers(partition, error);
         let waited = match reason {
             NotReady::UnknownProducers => return producer_replay::load(self, partition).await.inspect_err(failed),
+            NotReady::UnreadProducer => return producer_replay::complete(self, partition).await.inspect_err(failed),
             NotReady::UnknownTransactions => {
                 return last_stable_offset(self, partition).await.map(drop).inspect_err(failed);
             }

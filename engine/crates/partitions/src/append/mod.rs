@@ -253,6 +253,9 @@ fn append_idempotent<E: From<Blocked>>(
     if !producers.follow(open) {
         return Err(Blocked::NotReady(NotReady::UnknownProducers).into());
     }
+    if producers.may_lack(&sequence) {
+        return Err(Blocked::NotReady(NotReady::UnreadProducer).into());
+    }
     let too_early = || {
         let text = "an earlier batch was rejected and must be retried first";
         Err(Blocked::Rejected(BrokerError::not_ready(text)).into())

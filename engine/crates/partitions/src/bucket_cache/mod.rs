@@ -62,8 +62,6 @@ pub struct Status {
     pub downloaded_bytes: u64,
     /// Number of objects that were deleted.
     pub deleted_objects: u64,
-    /// Number of passes and sweeps that ended with an error.
-    pub offload_failures: u64,
     /// Number of reads of evicted records that failed.
     pub read_failures: u64,
 }
@@ -96,6 +94,11 @@ impl RemoteStorage {
     /// Returns the requests that have not been carried out yet.
     pub fn repairs(&self) -> BTreeMap<PartitionId, BTreeSet<ObjectName>> {
         self.repairs.lock().clone()
+    }
+
+    /// Returns the damaged objects of a partition, if it has such a request.
+    pub fn repair_of(&self, id: PartitionId) -> Option<BTreeSet<ObjectName>> {
+        self.repairs.lock().get(&id).cloned()
     }
 
     /// Ends a request, unless more objects than the `replaced` ones have been added to it.

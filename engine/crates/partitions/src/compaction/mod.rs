@@ -26,22 +26,21 @@ pub mod swap;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::token_bucket::TokenBucket;
 use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
+use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
 use walrus_metadata::state::{Compaction, PartitionIndex, PartitionInfo};
 
 pub use self::swap::Claim;
 use super::Log;
 use super::partition::Partition;
 use super::partition::activity::Watcher;
-use super::schedule::{Retries, Schedule};
+use super::schedule::Schedule;
 
 /// Compacts the partitions that this node leads.
 pub struct Cleaner {
@@ -61,8 +60,6 @@ pub struct Counts {
     pub is_running: bool,
     /// Number of complete passes.
     pub passes: u64,
-    /// Number of passes that ended with an error.
-    pub failures: u64,
     /// Size of the segments that were replaced.
     pub input_bytes: u64,
     /// Bytes read, in both phases.
@@ -72,7 +69,7 @@ pub struct Counts {
 }
 
 impl Cleaner {
-    /// Creates the cleaner. It does nothing until [`Cleaner::run`].
+    /// Creates the cleaner. [`CompactionJob`] runs its passes.
     pub fn new(log: Arc<Log>) -> Self {
         let throttle = TokenBucket::background(log.context.config.compaction_bytes_per_second);
         Cleaner {
@@ -102,67 +99,29 @@ impl Cleaner {
         })
     }
 
-    /// Runs passes until the broker stops, which interrupts the current one.
-    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        // Boxed, so that this work is compiled and optimised in this crate, and not in the caller's.
-        Box::pin(self.run_until_stopped())
-    }
-
-    async fn run_until_stopped(self: Arc<Self>) {
-        tokio::select! {
-            () = self.check_periodically() => {}
-            () = self.log.context.shutdown.stopping() => {}
-        }
-    }
-
-    async fn check_periodically(&self) {
-        let interval = Duration::from_millis(self.log.context.config.monitor_check_ms);
-        let mut clock = WallClock::default();
-        let mut retries = Retries::new(interval);
+    /// Runs one pass, if one can start.
+    async fn compact((cleaner, partition, mut clock): (Arc<Self>, Arc<Partition>, WallClock)) -> JobResult {
         clock.observe(now_ms(), Instant::now());
-        // Offset the checks by half an interval. Retention runs at the same interval and rolls segments over. A
-        // partition has no leader during a rollover, so checks that coincided with those could keep skipping it.
-        tokio::time::sleep(interval / 2).await;
-        let mut schedule = Schedule::new(Watcher::Compaction);
-        let mut assumed_bytes = 0;
-        loop {
-            if space::update_assumption(&mut assumed_bytes, self.measure_space()) {
-                schedule.wake_all();
-            }
-            clock.observe(now_ms(), Instant::now());
-            let due =
-                schedule.due(&self.log, now_ms(), |partition, at_ms| self.has_work(partition, at_ms, assumed_bytes));
-            self.roll_over_urgent(&due).await;
-            let passes = self.counts().passes;
-            retries.forget_deleted(&self.log);
-            for partition in due {
-                clock.observe(now_ms(), Instant::now());
-                if retries.allows(partition.id) && self.is_due(&partition, Offset(u64::MAX), &clock) {
-                    retries.record(partition.id, self.compact(&partition, &clock).await);
-                }
-            }
-            // Sleep only if no pass has completed. A pass that filled its key map has left dirty records, and the next
-            // one should start at once.
-            if self.counts().passes == passes {
-                tokio::time::sleep(interval).await;
-            }
+        if !cleaner.is_due(&partition, Offset(u64::MAX), &clock) {
+            return Ok(if cleaner.is_needed(&partition, &clock) { Outcome::Postponed } else { Outcome::Done });
         }
+        cleaner.counts.lock().is_running = true;
+        let result = pass::run(&cleaner, &partition, &clock).await;
+        cleaner.counts.lock().is_running = false;
+        if !result? {
+            return Ok(Outcome::Postponed);
+        }
+        cleaner.counts.lock().passes += 1;
+        // A pass that has filled its key map has left dirty records.
+        Ok(Outcome::Progressed)
     }
 
-    /// Runs one pass, and returns false if it failed.
-    async fn compact(&self, partition: &Arc<Partition>, clock: &WallClock) -> bool {
-        self.counts.lock().is_running = true;
-        let result = pass::run(self, partition, clock).await;
-        let mut counts = self.counts.lock();
-        counts.is_running = false;
-        match &result {
-            Ok(is_complete) => counts.passes += u64::from(*is_complete),
-            Err(error) => {
-                counts.failures += 1;
-                tracing::warn!(partition = %partition.name, %error, "failed to compact; the pass will be repeated");
-            }
-        }
-        result.is_ok()
+    /// Returns true if the partition needs a pass, whichever node leads it and whoever has its claim. Leadership can
+    /// rotate within seconds. If that ended a failure, no node would ever fail for long enough to report it.
+    fn is_needed(&self, partition: &Partition, clock: &WallClock) -> bool {
+        let Some(settings) = partition.config().compaction() else { return false };
+        let is_needed = |info: &PartitionInfo| needs_pass(info, &self.adapt(info, settings), Offset(u64::MAX), clock);
+        self.log.context.metadata.view(|state| state.partition_by_id(partition.id).is_some_and(is_needed))
     }
 
     /// Returns true if this node should start a pass that maps nothing after `settled_end`.
@@ -190,12 +149,60 @@ impl Cleaner {
     }
 }
 
+/// The job that runs a [`Cleaner`].
+pub struct CompactionJob {
+    cleaner: Arc<Cleaner>,
+    clock: WallClock,
+    schedule: Schedule,
+    /// The free space on which the deadlines of `schedule` are based.
+    assumed_bytes: u64,
+}
+
+impl CompactionJob {
+    pub fn new(cleaner: Arc<Cleaner>) -> Self {
+        let mut clock = WallClock::default();
+        clock.observe(now_ms(), Instant::now());
+        CompactionJob { cleaner, clock, schedule: Schedule::new(Watcher::Compaction), assumed_bytes: 0 }
+    }
+}
+
+impl Job for CompactionJob {
+    fn pace(&self) -> Pace {
+        let interval = self.cleaner.log.context.check_interval();
+        // Offset the rounds by half an interval. Retention runs at the same interval and rolls segments over. A
+        // partition has no leader during a rollover, so rounds that coincided with those could keep skipping it.
+        Pace { delay: interval / 2, interval, tasks_max: 1 }
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        let CompactionJob { cleaner, clock, schedule, assumed_bytes } = self;
+        Box::pin(async move {
+            let jobs = &cleaner.log.context.jobs;
+            if space::update_assumption(assumed_bytes, cleaner.measure_space()) {
+                schedule.wake_all();
+            }
+            let has_work = |partition: &Partition, at_ms| cleaner.has_work(partition, at_ms, *assumed_bytes);
+            let due = schedule.due(&cleaner.log, now_ms(), has_work);
+            cleaner.roll_over_urgent(&due).await;
+            clock.observe(now_ms(), Instant::now());
+            for partition in due.into_iter().filter(|partition| cleaner.is_due(partition, Offset(u64::MAX), clock)) {
+                let subject = Subject::Partition(partition.id);
+                let input = (Arc::clone(cleaner), partition, clock.clone());
+                jobs.submit(JobKind::Compaction, subject, input, Cleaner::compact);
+            }
+            Ok(Outcome::Done)
+        })
+    }
+}
+
 fn is_pass_due(info: &PartitionInfo, settings: &Compaction, settled_end: Offset, clock: &WallClock) -> bool {
+    info.compaction.claim.is_none() && needs_pass(info, settings, settled_end, clock)
+}
+
+fn needs_pass(info: &PartitionInfo, settings: &Compaction, settled_end: Offset, clock: &WallClock) -> bool {
     // A change of the cluster's default policy can make a topic compacted although it has evicted segments. The
     // metadata would reject a pass over such a partition, so do not start one.
-    info.compaction.claim.is_none()
-        && info.evicted().is_none()
-        && plan::plan(info, settings, settled_end, clock).is_some()
+    info.evicted().is_none() && plan::plan(info, settings, settled_end, clock).is_some()
 }
 
 #[cfg(all(test, not(feature = "sim")))]

@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::PartitionId;
 use walrus_common::wall_clock::WallClock;
+use walrus_context::jobs::{BoxFuture, Job, JobError, JobResult, Outcome, Pace};
 use walrus_metadata::state::{Command, CursorCommit, CursorInfo, CursorMove};
 
 use super::get::MOVES_MAX;
@@ -23,38 +23,50 @@ use crate::schedule::Schedule;
 /// Number of times per retention period that the last use of a polling group is recorded.
 const USAGE_UPDATES: u64 = 4;
 
-/// Checks the cursors periodically until the broker stops. Shutdown also interrupts a check, which can block for a long
-/// time while Raft has no leader.
-pub async fn run(log: Arc<Log>) {
-    tokio::select! {
-        () = check_periodically(&log) => {}
-        () = log.context().shutdown.stopping() => {}
+/// The job that expires the cursors of the partitions that this node leads.
+pub struct CursorExpiryJob {
+    log: Arc<Log>,
+    clock: WallClock,
+    schedule: Schedule,
+    /// The groups that the previous round has found expired.
+    unused: HashSet<(PartitionId, String)>,
+}
+
+impl CursorExpiryJob {
+    pub fn new(log: Arc<Log>) -> Self {
+        let schedule = Schedule::new(Watcher::CursorExpiry);
+        CursorExpiryJob { log, clock: WallClock::default(), schedule, unused: HashSet::new() }
     }
 }
 
-async fn check_periodically(log: &Arc<Log>) {
-    let retention_ms = log.context().config.group_retention_ms;
-    let (mut unused, mut clock) = (HashSet::new(), WallClock::default());
-    let mut schedule = Schedule::new(Watcher::CursorExpiry);
-    loop {
-        tokio::time::sleep(Duration::from_millis(log.context().config.monitor_check_ms)).await;
-        clock.observe(now_ms(), Instant::now());
-        let due = schedule.due(log, now_ms(), |partition, at_ms| has_work(log, partition, at_ms));
-        // Expire nothing while the clock has recently jumped. Requiring two consecutive checks is not enough by itself,
-        // because a wrong clock could last for both.
-        let now_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
-        let mut still_unused = HashSet::new();
-        for partition in due {
-            // Only the leader of the open segment moves cursors.
-            if !partition.owns_cursors() {
-                continue;
+impl Job for CursorExpiryJob {
+    fn pace(&self) -> Pace {
+        Pace::every(self.log.context().check_interval(), 1)
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        let CursorExpiryJob { log, clock, schedule, unused } = self;
+        Box::pin(async move {
+            let retention_ms = log.context().config.group_retention_ms;
+            clock.observe(now_ms(), Instant::now());
+            let due = schedule.due(log, now_ms(), |partition, at_ms| has_work(log, partition, at_ms));
+            // Expire nothing while the clock has recently jumped. Requiring two consecutive checks is not enough by itself,
+            // because a wrong clock could last for both.
+            let now_ms = clock.trusted(retention_ms).filter(|_| retention_ms > 0);
+            let mut still_unused = HashSet::new();
+            for partition in due {
+                // Only the leader of the open segment moves cursors.
+                if !partition.owns_cursors() {
+                    continue;
+                }
+                partition.cursors().forget_unused(&log.context().metadata, partition.id);
+                if let Some(now_ms) = now_ms {
+                    expire(log, &partition, now_ms, unused, &mut still_unused).await?;
+                }
             }
-            partition.cursors().forget_unused(&log.context().metadata, partition.id);
-            if let Some(now_ms) = now_ms {
-                expire(log, &partition, now_ms, &unused, &mut still_unused).await;
-            }
-        }
-        unused = still_unused;
+            *unused = still_unused;
+            Ok(Outcome::Done)
+        })
     }
 }
 
@@ -107,13 +119,13 @@ async fn expire(
     now_ms: u64,
     before: &HashSet<(PartitionId, String)>,
     still_unused: &mut HashSet<(PartitionId, String)>,
-) {
+) -> Result<(), JobError> {
     let (cursors, segment) = (partition.cursors(), partition.last_at());
     let plan = log.context().metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
         Some(plan(&info.cursors, |group| cursors.used_ms(group), now_ms, log.context().config.group_retention_ms))
     });
-    let Some(Plan { used, unused }) = plan else { return };
+    let Some(Plan { used, unused }) = plan else { return Ok(()) };
     let (expired, fresh): (Vec<CursorMove>, Vec<CursorMove>) =
         unused.into_iter().partition(|unused| before.contains(&(partition.id, unused.group.clone())));
     still_unused.extend(fresh.into_iter().map(|fresh| (partition.id, fresh.group)));
@@ -123,15 +135,13 @@ async fn expire(
     });
     let deletions = expired.chunks(MOVES_MAX).map(|groups| Command::DeleteGroups { segment, groups: groups.to_vec() });
     for command in updates.chain(deletions) {
-        if let Err(error) = log.context().metadata.propose(command).await {
-            // The next check retries.
-            return tracing::info!(partition = %partition.name, %error, "failed to record cursor usage; will retry");
-        }
+        log.context().metadata.propose(command).await?;
     }
     if !expired.is_empty() {
         tracing::info!(partition = %partition.name, groups = expired.len(), "deleted expired cursors");
         cursors.forget_unused(&log.context().metadata, partition.id);
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@ pub mod recheck;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -24,15 +23,12 @@ use walrus_client::protocol::status::{FailingRequest, RequestKind};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Offset, PartitionId};
+use walrus_context::jobs::{LASTING, NAMED_MAX};
 
 use super::partition::Partition;
 
-/// A request that fails for this long is a problem. A failover takes about two seconds.
-const LASTING: Duration = Duration::from_secs(5);
 /// Maximum number of failures of one kind that are remembered.
 const FAILURES_MAX: usize = 1000;
-/// Maximum number of failures of one kind that a report names.
-const NAMED_MAX: usize = 10;
 
 /// What has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,25 +43,18 @@ pub enum Attempt {
         /// affects only some producers, because a commit of other producers' records then proves nothing.
         high_watermark: Option<Offset>,
     },
-    Offload,
-    Deliver {
-        group: String,
-    },
 }
 
 impl Attempt {
     fn key(&self, id: PartitionId) -> Key {
         match self {
-            Attempt::Read { .. } => (RequestKind::Read, id, None),
-            Attempt::Write { .. } => (RequestKind::Write, id, None),
-            Attempt::Offload => (RequestKind::Offload, id, None),
-            Attempt::Deliver { group } => (RequestKind::Deliver, id, Some(group.clone())),
+            Attempt::Read { .. } => (RequestKind::Read, id),
+            Attempt::Write { .. } => (RequestKind::Write, id),
         }
     }
 }
 
-/// Identifies a failure by its kind, its partition and, for a delivery of dead letters, its share group.
-type Key = (RequestKind, PartitionId, Option<String>);
+type Key = (RequestKind, PartitionId);
 
 struct Failure {
     partition: Arc<str>,
@@ -80,31 +69,29 @@ struct Failure {
 
 impl Failure {
     /// Returns `None` unless the failure is lasting.
-    fn report(&self, (kind, _, group): &Key) -> Option<FailingRequest> {
+    fn report(&self, (kind, _): &Key) -> Option<FailingRequest> {
         Some(FailingRequest {
             kind: *kind,
             count: 1,
             error: Some(self.error.clone()?),
             partition: Some(self.partition.to_string()),
-            group: group.clone(),
+            group: None,
             offset: if let Attempt::Read { offset, .. } = self.attempt { Some(offset.0) } else { None },
         })
     }
 
     fn log_start(&self, key: &Key) {
-        let Some(FailingRequest { kind, group, offset, error, .. }) = self.report(key) else { return };
-        let message = match kind {
-            RequestKind::Read => "reads of a partition keep failing",
-            RequestKind::Write => "writes to a partition keep failing",
-            RequestKind::Offload => "the offloading of a partition keeps failing",
-            RequestKind::Deliver => "the delivery of dead letters keeps failing; their records are kept",
+        let Some(FailingRequest { offset, error, .. }) = self.report(key) else { return };
+        let message = match self.attempt {
+            Attempt::Read { .. } => "reads of a partition keep failing",
+            Attempt::Write { .. } => "writes to a partition keep failing",
         };
-        tracing::warn!(partition = %self.partition, offset, group, error, "{message}");
+        tracing::warn!(partition = %self.partition, offset, error, "{message}");
     }
 
-    fn log_end(&self, (kind, _, group): &Key) {
+    fn log_end(&self, (kind, _): &Key) {
         if self.error.is_some() {
-            tracing::info!(partition = %self.partition, request = ?kind, group, "a lasting failure has ended");
+            tracing::info!(partition = %self.partition, request = ?kind, "a lasting failure has ended");
         }
     }
 }
@@ -151,7 +138,7 @@ impl Failures {
     }
 
     /// Records that the attempt has succeeded, or is no longer needed.
-    pub fn end(&self, id: PartitionId, attempt: &Attempt) {
+    fn end(&self, id: PartitionId, attempt: &Attempt) {
         self.end_if(id, attempt, |_| true);
     }
 
@@ -167,7 +154,7 @@ impl Failures {
 
     /// Returns the partitions in which requests of this kind have failed.
     pub fn partitions(&self, kind: RequestKind) -> Vec<PartitionId> {
-        self.0.lock().get(&kind).into_iter().flat_map(BTreeMap::keys).map(|(_, id, _)| *id).collect()
+        self.0.lock().get(&kind).into_iter().flat_map(BTreeMap::keys).map(|(_, id)| *id).collect()
     }
 
     /// Returns the lasting failures.

@@ -1,7 +1,7 @@
 //! Tries the failed reads and writes again, to learn whether they still fail, and finds the writes that hang.
 //!
 //! The broker cannot rely on clients for this: a client may give up after its first error, and successful requests are
-//! not recorded. Offloads and deliveries need no check, because the broker retries them itself.
+//! not recorded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,7 +81,6 @@ async fn check(log: &Arc<Log>, id: PartitionId, attempt: Attempt) {
             drop(log.read(&partition, request).await);
         }
         Attempt::Write { high_watermark } => log.check_writable(&partition, high_watermark.is_none()),
-        Attempt::Offload | Attempt::Deliver { .. } => return,
     }
     log.failures.end_if_quiet(id, &attempt);
 }
@@ -91,7 +90,7 @@ impl Failures {
     pub(super) fn take_due(&self) -> Vec<(PartitionId, Attempt)> {
         let now = Instant::now();
         let mut all = self.0.lock();
-        let due = all.values_mut().flatten().filter_map(|((_, id, _), failure)| {
+        let due = all.values_mut().flatten().filter_map(|((_, id), failure)| {
             let interval = ((now - failure.first_at) / 4).clamp(INTERVAL_MIN, INTERVAL_MAX);
             (now >= failure.checked_at + interval).then(|| {
                 failure.checked_at = now;

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use tokio::time::advance;
 
 use super::*;
@@ -77,7 +79,7 @@ async fn a_rollover_does_not_end_a_lack_of_replicas() {
 async fn the_memory_and_the_report_are_bounded_for_each_kind() {
     let failures = Failures::default();
     for _ in 0..2 {
-        (0..2000).for_each(|id| failures.record_named(PartitionId(id), &"t".into(), Attempt::Offload, &"bad"));
+        (0..2000).for_each(|id| failures.record_named(PartitionId(id), &"t".into(), write(None), &"bad"));
         fail(&failures, read(7));
         advance(LASTING).await;
     }

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use walrus_common::records::kafka::{self, BATCHES_IN_FLIGHT_MAX, ProducerSequence};
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_context::error::{BrokerError, ErrorKind};
+use walrus_metadata::state::ProducerFilter;
 
 use super::Partition;
 use super::name_hash::NameHash;
@@ -52,6 +53,9 @@ pub(crate) struct Producers {
     by_id: BTreeMap<i64, Box<Producer>>,
     /// The table is being read from the log, and has skipped deleted records.
     skipped_deleted: bool,
+    /// The first offset of the segments that the replay could not read, and their producers. The table cannot decide
+    /// the batches of those.
+    unread: Option<Box<(Offset, ProducerFilter)>>,
 }
 
 #[derive(Debug)]
@@ -142,7 +146,24 @@ impl Producers {
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(crate) fn reaches(&self, next: Opened) -> bool {
         let follows = self.current.is_some_and(|current| next.number == current + 1);
-        follows && next.base_offset >= self.end && !next.after_loss
+        follows && next.base_offset >= self.end && !next.after_loss && self.unread.is_none()
+    }
+
+    /// Records that the replay has skipped an unavailable segment with these `producers`, from `offset` on.
+    pub(crate) fn record_unread(&mut self, offset: Offset, producers: &ProducerFilter) {
+        if producers.size() > 0 {
+            self.unread.get_or_insert_with(|| Box::new((offset, ProducerFilter::default()))).1.merge(producers);
+        }
+    }
+
+    /// Returns the first offset that the replay has skipped.
+    pub(crate) fn first_unread(&self) -> Option<Offset> {
+        self.unread.as_ref().map(|unread| unread.0)
+    }
+
+    /// Returns true if the batch's producer may have written to a segment that the replay has skipped.
+    pub(crate) fn may_lack(&self, sequence: &ProducerSequence) -> bool {
+        self.unread.as_ref().is_some_and(|unread| unread.1.may_contain(sequence))
     }
 
     /// Marks the table as unusable until [`Producers::finish_reading`].

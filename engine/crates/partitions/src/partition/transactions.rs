@@ -216,8 +216,7 @@ impl Partition {
     /// Returns true if the partition may hold transactional batches. Call this *after* reading the records or the high
     /// watermark in question. In the other order, the partition could become transactional in between, and the caller
     /// would treat transactional records as ordinary ones.
-    #[cfg_attr(feature = "testing", visibility::make(pub))]
-    pub(crate) fn is_transactional(&self) -> bool {
+    pub fn is_transactional(&self) -> bool {
         self.chain().transactions.is_some()
     }
 

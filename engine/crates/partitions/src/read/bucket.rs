@@ -257,6 +257,27 @@ pub(crate) fn segment_at<'a>(
     })
 }
 
+/// Returns the evicted segment whose offsets include `offset`, even if that record is lost. Returns `None` if the manifest
+/// lists none.
+pub(super) async fn segment_around(
+    log: &Log,
+    partition: &Partition,
+    offset: Offset,
+) -> Result<Option<SegmentObject>, BrokerError> {
+    let Some(offloaded) = partition.chain().evicted.as_ref().map(|evicted| evicted.manifest) else { return Ok(None) };
+    let Ok(segment) = holder(&*listing(log, partition, &offloaded).await?, offset) else { return Ok(None) };
+    let offsets = segment.offsets();
+    if partition.chain().gaps.iter().any(|gap| gap.from < offsets.end && offsets.start < gap.next) {
+        // Without its summary, the gap aborts the open transactions. Load that now, so that an outage of the bucket
+        // fails the read instead of changing their outcome.
+        let trailer = timeout(READ_TIMEOUT, storage(log)?.trailer(partition.id, &segment)).await;
+        if let Some(error) = trailer.map_err(|_| timed_out())?.err().filter(|error| !error.is_damage()) {
+            return Err(error.into());
+        }
+    }
+    Ok(Some(segment))
+}
+
 /// Returns the summary of a segment, or `None` unless it is evicted and the bucket returns the summary in time.
 pub(super) fn summary<'a>(log: &'a Log, partition: &'a Partition, uid: SegmentUid) -> BoxFuture<'a, Option<Summary>> {
     Box::pin(async move {

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::Instant;
 use walrus_common::collections::SortCold;
 use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
+use walrus_context::budget::WeakTable;
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_store::{Demand, Observer, Segment, SegmentSpec, Store, StoreError, Submitted};
 
@@ -34,6 +36,8 @@ pub struct LocalReplicas {
     unreadable: Mutex<HashMap<SegmentUid, Option<Instant>>>,
     /// Time of the last attempt to salvage each unreadable replica.
     salvages: Mutex<HashMap<SegmentUid, Instant>>,
+    /// See [`LocalReplicas::lock_file`].
+    file_locks: WeakTable<AsyncMutex<()>>,
     /// Held while replicas are opened for a fence request.
     pub opener: tokio::sync::Mutex<()>,
     /// Complete replicas that this node has proposed to add to a replica set, with the outcome still unknown.
@@ -58,7 +62,18 @@ impl LocalReplicas {
     /// Creates an empty set for the disk that `me` identifies.
     pub(crate) fn new(store: Store, partitions: Arc<PartitionRegistry>, me: Replica) -> Self {
         let (by_uid, unreadable, salvages, opener, offered, corrupt) = Default::default();
-        LocalReplicas { store, me, partitions, by_uid, unreadable, salvages, opener, offered, corrupt }
+        LocalReplicas {
+            file_locks: WeakTable::default(),
+            store,
+            me,
+            partitions,
+            by_uid,
+            unreadable,
+            salvages,
+            opener,
+            offered,
+            corrupt,
+        }
     }
 
     /// Returns true if the replica set includes this node with its current disk.
@@ -90,6 +105,11 @@ impl LocalReplicas {
                 }
             });
         }
+    }
+
+    /// Waits until no other background task works on the segment's file, and keeps them out until the guard is dropped.
+    pub async fn lock_file(&self, uid: SegmentUid) -> OwnedMutexGuard<()> {
+        self.file_locks.get(&uid.to_string(), AsyncMutex::default).lock_owned().await
     }
 
     /// Records that a read found corruption at `index`, for repair to fix.

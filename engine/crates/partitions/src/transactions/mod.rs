@@ -152,6 +152,7 @@ pub async fn describe_producers(
         return Err(BrokerError::no_leader());
     }
     producer_replay::load(log, partition).await?;
+    producer_replay::complete(log, partition).await?;
     let open = open_transactions(log, partition).await?;
     let (mut described, now_ms) = (BTreeMap::new(), now_ms());
     for (producer, sequence, written) in partition.producers().last_batches() {

@@ -89,13 +89,7 @@ struct Shared {
     paths: TlsPaths,
     configs: Mutex<Arc<NodeConfigs>>,
     /// Separate from `configs`, so that no handshake waits for the disk.
-    loaded: Mutex<Loaded>,
-}
-
-struct Loaded {
-    files: NodeFiles,
-    /// The error of the last reload.
-    reported: Option<SecurityError>,
+    loaded: Mutex<NodeFiles>,
 }
 
 impl fmt::Debug for Tls {
@@ -111,28 +105,21 @@ impl Tls {
         crypto::check_available()?;
         let files = NodeFiles::read(&paths)?;
         let configs = Mutex::new(Arc::new(NodeConfigs::new(&files, &Part::ALL)?));
-        Ok(Tls(Arc::new(Shared { paths, configs, loaded: Mutex::new(Loaded { files, reported: None }) })))
+        Ok(Tls(Arc::new(Shared { paths, configs, loaded: Mutex::new(files) })))
     }
 
     /// Reads the files again, which blocks. Returns true if they have changed and new handshakes now use them.
     ///
     /// The security directory, the listeners' pair and the clients' CA are loaded independently, and one that fails
-    /// keeps its old certificates. The same error is returned only once in a row, so that the caller can poll and log
-    /// every error. If another part has changed, the error is left to the next call.
+    /// keeps its old certificates. If another part has changed, the error is left to the next call.
     pub fn reload(&self) -> Result<bool, SecurityError> {
         let mut loaded = self.0.loaded.lock();
-        let results = Part::ALL.map(|part| self.reload_part(part, &mut loaded.files));
+        let results = Part::ALL.map(|part| self.reload_part(part, &mut loaded));
         if results.contains(&Ok(true)) {
-            loaded.reported = None;
             return Ok(true);
         }
         let problems: Vec<String> = results.into_iter().filter_map(Result::err).map(|error| error.0).collect();
-        let error = (!problems.is_empty()).then(|| SecurityError(problems.join(". ")));
-        let before = std::mem::replace(&mut loaded.reported, error.clone());
-        match error {
-            Some(error) if before.as_ref() != Some(&error) => Err(error),
-            _ => Ok(false),
-        }
+        if problems.is_empty() { Ok(false) } else { Err(SecurityError(problems.join(". "))) }
     }
 
     fn reload_part(&self, part: Part, in_use: &mut NodeFiles) -> Result<bool, SecurityError> {

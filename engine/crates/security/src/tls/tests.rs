@@ -215,7 +215,8 @@ fn unusable_files_are_explained_and_a_reload_keeps_the_old_ones() {
     let check = |expected| {
         assert_fails(site.load(), expected);
         assert_fails(tls.reload(), expected);
-        assert_eq!((tls.reload(), tls.expiries()), (Ok(false), before.clone()));
+        assert_fails(tls.reload(), expected);
+        assert_eq!(tls.expiries(), before);
     };
     for (node, expected) in [
         (site.ca.issue_node("n", &[], expired()).unwrap(), "has expired"),
@@ -333,7 +334,7 @@ fn an_expired_or_missing_listener_certificate_does_not_block_the_renewal_of_the_
     renew_node(2);
     assert_fails(tls.reload(), "has expired");
     // As if it had expired while it was in use.
-    tls.0.loaded.lock().files = NodeFiles::read(&tls.0.paths).unwrap();
+    *tls.0.loaded.lock() = NodeFiles::read(&tls.0.paths).unwrap();
     renew_node(3);
     fs::remove_file(site.path("listener")).unwrap();
     renew_node(4);

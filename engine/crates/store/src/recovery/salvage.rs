@@ -1,12 +1,19 @@
 //! Salvages the readable parts of a file that has bad sectors.
+//!
+//! *Invariant:* the damaged file is only read. Its readable pages are copied to a new file, which then takes its name.
+//! Writing to it could make the file system read a bad block, and turn read-only. It would also destroy what a later
+//! read might still have returned.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use walrus_common::platform::disk::{CHUNK_BYTES, Disk, PAGE_BYTES};
 use walrus_common::types::SegmentUid;
 
+use super::read_footer;
+use crate::disk::segment_files::Files;
 use crate::format::DATA_START;
 use crate::{Shared, StoreError};
 
@@ -41,7 +48,14 @@ pub(crate) fn salvage(shared: &Shared, uid: SegmentUid) -> Result<(), StoreError
     }
     // The unreadable records may have been acknowledged.
     shared.fences.record([uid], |entry| entry.suspect = true)?;
-    pages.blank(&file, &*shared.disk).map_err(failed)
+    pages.copy_readable(&shared.files, uid, &*shared.disk, Header::Kept).map(drop).map_err(failed)
+}
+
+/// What becomes of the file header in a salvaged copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Header {
+    Kept,
+    Zeroed,
 }
 
 /// The result of scanning a file for unreadable pages.
@@ -58,12 +72,15 @@ pub(crate) fn read_with_holes(file: &File, disk: &dyn Disk) -> io::Result<(Vec<u
     let (began, length) = (Instant::now(), file.metadata()?.len() as usize);
     loop {
         let (mut bytes, mut read_some, mut is_complete) = (vec![0; length], false, true);
-        read_pieces(file, disk, Duration::MAX, |position, piece| match piece {
-            Some(piece) => {
-                bytes[position as usize..][..piece.len()].copy_from_slice(piece);
-                read_some = true;
+        read_pieces(file, disk, Duration::MAX, |position, piece| {
+            match piece {
+                Some(piece) => {
+                    bytes[position as usize..][..piece.len()].copy_from_slice(piece);
+                    read_some = true;
+                }
+                None => is_complete = false,
             }
-            None => is_complete = false,
+            Ok(())
         })?;
         if !is_complete && !read_some {
             return Err(io::Error::from_raw_os_error(libc::EIO));
@@ -75,24 +92,25 @@ pub(crate) fn read_with_holes(file: &File, disk: &dyn Disk) -> io::Result<(Vec<u
     }
 }
 
-/// Zeroes the pages of a segment file that stay unreadable for [`RETRY_PERIOD`]. Also zeroes the file header, which
-/// makes the next open scan the entire file and mark the replica suspect. Fails if no page is readable.
-pub(crate) fn zero_unreadable(file: &File, disk: &dyn Disk) -> io::Result<()> {
+/// Replaces a segment's file by a copy with zeros for the pages that stay unreadable for [`RETRY_PERIOD`], and returns
+/// the file to use. Also zeroes the file header, which makes the next open scan the entire file and mark the replica
+/// suspect. Fails if no page is readable.
+pub(crate) fn zero_unreadable(files: &Files, uid: SegmentUid, disk: &dyn Disk) -> io::Result<Arc<File>> {
+    let file = files.get(uid)?;
     let began = Instant::now();
     let pages = loop {
-        let pages = Pages::scan(file, disk, Duration::MAX)?;
+        let pages = Pages::scan(&file, disk, Duration::MAX)?;
         if pages.unreadable.is_empty() {
-            return Ok(());
+            return Ok(file);
         }
-        pages.try_device(file, disk)?;
+        pages.try_device(&file, disk)?;
         if began.elapsed() >= RETRY_PERIOD {
             break pages;
         }
         wait_before_retry()?;
     };
-    // Zero the header first, so that recovery cannot mistake a zeroed page for the end of the data.
-    disk.write(file, 0, &mut [IoSlice::new(&[0; DATA_START as usize])], true)?;
-    pages.blank(file, disk)
+    // With its header, recovery could mistake a zeroed page for the end of the data.
+    pages.copy_readable(files, uid, disk, Header::Zeroed)
 }
 
 /// Returns true if the error comes from the device (`EIO`).
@@ -106,7 +124,7 @@ fn read_pieces(
     file: &File,
     disk: &dyn Disk,
     time_max: Duration,
-    mut take: impl FnMut(u64, Option<&[u8]>),
+    mut take: impl FnMut(u64, Option<&[u8]>) -> io::Result<()>,
 ) -> io::Result<()> {
     let (mut time_left, length) = (time_max, file.metadata()?.len());
     let (mut buffer, mut warned) = (vec![0; length.min(WINDOW_BYTES) as usize], false);
@@ -114,7 +132,7 @@ fn read_pieces(
         let end = length.min(start + WINDOW_BYTES);
         let window = &mut buffer[..(end - start) as usize];
         if is_readable(file, disk, start, window)? {
-            take(start, Some(window));
+            take(start, Some(window))?;
             continue;
         }
         if !std::mem::replace(&mut warned, true) {
@@ -133,7 +151,7 @@ fn read_pieces(
             }
             let piece = &mut buffer[..PAGE_BYTES.min(end - page) as usize];
             let is_intact = is_page_readable(file, disk, page, piece)?;
-            take(page, is_intact.then_some(piece));
+            take(page, is_intact.then_some(piece))?;
         }
         time_left = time_left.saturating_sub(began.elapsed());
     }
@@ -143,36 +161,53 @@ fn read_pieces(
 impl Pages {
     fn scan(file: &File, disk: &dyn Disk, time_max: Duration) -> io::Result<Pages> {
         let mut pages = Pages::default();
-        read_pieces(file, disk, time_max, |position, piece| match piece {
-            Some(_) => pages.intact = Some(position),
-            None => pages.unreadable.push(position),
+        read_pieces(file, disk, time_max, |position, piece| {
+            match piece {
+                Some(_) => pages.intact = Some(position),
+                None => pages.unreadable.push(position),
+            }
+            Ok(())
         })?;
         Ok(pages)
     }
 
-    /// Checks that the device can read and write. If it is only offline, its records must not be overwritten with
-    /// zeros.
+    /// Checks that the device can read. If it is only offline, its records must not be replaced with zeros.
     fn try_device(&self, file: &File, disk: &dyn Disk) -> io::Result<()> {
         let intact = self.intact.ok_or_else(|| io::Error::other("no page of the file is readable"))?;
         let mut byte = [0];
         if !is_page_readable(file, disk, intact, &mut byte)? {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
-        disk.write(file, intact, &mut [IoSlice::new(&byte)], true)
+        Ok(())
     }
 
-    /// Overwrites the unreadable pages with zeros, which makes the device remap the bad sectors.
-    fn blank(&self, file: &File, disk: &dyn Disk) -> io::Result<()> {
-        self.try_device(file, disk)?;
-        // Round up to full pages, so that the kernel need not read them first. The extra page invalidates the footer.
-        file.set_len(file.metadata()?.len().next_multiple_of(PAGE_BYTES) + PAGE_BYTES)?;
-        for page in &self.unreadable {
-            // Check again, because the error may have been transient.
-            if !is_page_readable(file, disk, *page, &mut [0; PAGE_BYTES as usize])? {
-                disk.write(file, *page, &mut [IoSlice::new(&[0; PAGE_BYTES as usize])], false)?;
+    /// Replaces the file by a copy that has zeros for the unreadable pages, and keeps the old one for the operator.
+    fn copy_readable(&self, files: &Files, uid: SegmentUid, disk: &dyn Disk, header: Header) -> io::Result<Arc<File>> {
+        let file = files.get(uid)?;
+        let length = file.metadata()?.len();
+        files.lent_batches.recall(uid, 0);
+        let _suspended = files.loans.suspend(uid);
+        files.replace(uid, |copy| {
+            let write = |position, bytes: &[u8]| disk.write(copy, position, &mut [IoSlice::new(bytes)], false);
+            read_pieces(&file, disk, Duration::MAX, |position, piece| match piece {
+                Some(piece) => write(position, piece),
+                None if self.unreadable.binary_search(&position).is_ok() => write(position, &[0; PAGE_BYTES as usize]),
+                // The scan could read this page, so the device may just have gone offline.
+                None => Err(io::Error::from_raw_os_error(libc::EIO)),
+            })?;
+            self.try_device(&file, disk)?;
+            copy.set_len(length)?;
+            if header == Header::Zeroed {
+                write(0, &[0; DATA_START as usize])?;
             }
-        }
-        disk.flush(file)
+            // Keep an intact footer, because its summary tells how the transactions around the damage have ended. Any
+            // other file gets a new length, so that nothing that was recorded about the old one seems to describe it.
+            if header == Header::Zeroed || read_footer(copy, disk, uid)?.is_none() {
+                copy.set_len(length.next_multiple_of(PAGE_BYTES) + PAGE_BYTES)?;
+            }
+            disk.flush(copy)?;
+            files.keep_aside(uid).map(drop)
+        })
     }
 }
 

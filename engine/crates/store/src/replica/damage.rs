@@ -93,6 +93,26 @@ impl Segment {
         examine().map_err(|error| failed(inner, error))
     }
 
+    /// Returns the end of a sealed segment's batches, if its file has a footer and a summary of all records. Blocks on
+    /// I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file exists and cannot be read.
+    pub fn summarized_end(&self) -> Result<Option<Boundary>, StoreError> {
+        let inner = self.inner();
+        let count = match recovery::footer::read_summary(inner) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            read => read.map_err(|error| failed(inner, error))?.map(|summary| summary.end()),
+        };
+        let Some(index) = count.filter(|_| count == self.sealed_count()) else { return Ok(None) };
+        let file = inner.shared.files.get(inner.spec.uid).map_err(|error| failed(inner, error))?;
+        let footer = recovery::read_footer(&file, &*inner.shared.disk, inner.spec.uid);
+        Ok(footer
+            .map_err(|error| failed(inner, error))?
+            .map(|(footer, _)| Boundary { index, position: footer.data_end }))
+    }
+
     /// Returns the placeholders for the records from `from` up to the batch `to`, for [`Segment::repair`] or, if the
     /// replica ends at `from`, for [`Segment::append_batches`]. Blocks on I/O.
     ///

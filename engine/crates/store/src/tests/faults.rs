@@ -311,13 +311,23 @@ fn a_replica_without_a_header_keeps_its_records_and_is_suspect() {
     assert_eq!((count, damaged.as_slice()), (3, std::slice::from_ref(&(0..2))));
 }
 
+/// Salvages the segment as a startup does, and checks that its `old` file is left as it was.
+fn zero_unreadable(dir: &Path, old: &std::fs::File, disk: &FaultDisk) -> io::Result<()> {
+    let stamp = || old.metadata().map(|it| (it.len(), it.modified().unwrap())).unwrap();
+    let before = stamp();
+    let files = Files::open(dir.join("segments"), 8)?;
+    let salvaged = salvage::zero_unreadable(&files, spec(1, Durability::Synced).uid, disk);
+    assert_eq!(stamp(), before, "a file that cannot be read is not written");
+    salvaged.map(drop)
+}
+
 /// The startup that zeroes a page may crash before it persists the suspect flag.
 #[test]
 fn a_file_with_a_page_zeroed_by_replay_is_suspect() {
     let dir = tempfile::tempdir().unwrap();
     let (file, disk) = (three_large_records(dir.path(), Durability::Synced), FaultDisk::default());
     disk.set(Fault::BadSector { position: DATA_START + 15_000 });
-    salvage::zero_unreadable(&file, &disk).unwrap();
+    zero_unreadable(dir.path(), &file, &disk).unwrap();
     let (store, _) = store_on(dir.path());
     let (replica, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(NoopObserver)).unwrap();
     assert_eq!((found.count, found.corrupt_ranges.as_slice()), (3, std::slice::from_ref(&(1..2))));
@@ -330,7 +340,7 @@ fn a_bad_sector_in_a_large_folio_costs_only_its_own_page() {
     let dir = tempfile::tempdir().unwrap();
     let (file, disk) = (three_large_records(dir.path(), Durability::Synced), FaultDisk::default());
     disk.set(Fault::BadFolio { position: DATA_START + 15_000 });
-    salvage::zero_unreadable(&file, &disk).unwrap();
+    zero_unreadable(dir.path(), &file, &disk).unwrap();
     let (store, _) = store_on(dir.path());
     let (_, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(NoopObserver)).unwrap();
     assert_eq!((found.count, found.corrupt_ranges.as_slice()), (3, std::slice::from_ref(&(1..2))));
@@ -342,7 +352,7 @@ fn nothing_is_zeroed_in_a_file_without_a_readable_page() {
     let dir = tempfile::tempdir().unwrap();
     let (file, disk) = (three_large_records(dir.path(), Durability::Synced), FaultDisk::default());
     disk.set(Fault::Unreadable);
-    assert!(salvage::zero_unreadable(&file, &disk).is_err());
+    assert!(zero_unreadable(dir.path(), &file, &disk).is_err());
     let (store, _) = store_on(dir.path());
     let (_, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(NoopObserver)).unwrap();
     assert_eq!((found.count, found.corrupt_ranges.len()), (3, 0));

@@ -18,7 +18,7 @@ use super::share::{self, is_share_group};
 use crate::admin::partitions::Partitions;
 use crate::admin::{did_you_mean, parse_reply};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, KafkaError, To, check};
+use crate::kafka::{Cluster, KafkaError, To, check, group_coordinators};
 use crate::output::Output;
 use crate::session::Session;
 
@@ -265,8 +265,7 @@ fn kafka_groups(
 ) -> Result<(Vec<KafkaGroup>, BTreeSet<String>), KafkaError> {
     let mut all = Vec::new();
     let mut share_names = BTreeSet::new();
-    for node in cluster.metadata(Some(&[]))?.brokers {
-        let node = To::Node(node.node_id.0);
+    for node in group_coordinators(cluster)?.into_iter().map(To::Node) {
         let listed = cluster.call(node, &ListGroupsRequest::default())?;
         check(listed.error_code, Some(COORDINATOR_MOVING))?;
         names.extend(listed.groups.iter().map(|group| group.group_id.to_string()));

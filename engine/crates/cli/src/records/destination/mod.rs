@@ -233,7 +233,7 @@ impl Destination {
     fn call(
         &mut self,
         topic: &str,
-        request: &impl Request<Response = MirrorResponse>,
+        request: &(impl Request<Response = MirrorResponse> + 'static),
     ) -> Result<MirrorResponse, KafkaError> {
         self.cluster.retry(|cluster| {
             let response = cluster.call(To::Any, request)?;

@@ -137,7 +137,11 @@ impl RemoteTopic {
             };
             for gap in manifest.gaps.iter().filter(|gap| gap.next > manifest.log_start_offset) {
                 let last = gap.next.0 - 1;
-                output.note(&format!("the cluster had lost offsets {} to {last} of {name}/{partition}", gap.from));
+                output.note(&format!(
+                    "the cluster had lost offsets {} to {last} of {name}/{partition}; transactions that were open \
+                     there may count as aborted",
+                    gap.from
+                ));
             }
         }
         self.doubts_about(partitions).for_each(|doubt| output.note(&format!("warning: {doubt}")));

@@ -11,6 +11,7 @@
 mod cluster;
 mod group;
 mod health;
+mod job;
 mod node;
 mod object;
 mod partition;
@@ -19,6 +20,7 @@ mod problem;
 pub use self::cluster::{Affected, ClusterReport, Contact, ImpairedPartitions, Member};
 pub use self::group::{GroupKind, GroupRow};
 pub use self::health::{DAMAGE_NOTICE, HALF_OPEN_NOTICE, Health, TIERING_NOTICE, problems};
+pub use self::job::JobKind;
 pub use self::node::{FailingRequest, NodeReport, RequestKind};
 pub use self::object::{ObjectState, VerifiedObject};
 pub use self::partition::{Condition, PartitionRow};

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use walrus_common::level::is_default;
 
+use super::JobKind;
+
 /// The state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,7 +47,7 @@ pub struct NodeReport {
     /// Number of local replicas whose files cannot be opened.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unreadable_replicas: u64,
-    /// The requests that keep failing on this node.
+    /// The requests and background jobs that keep failing on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<FailingRequest>,
 }
@@ -76,6 +78,8 @@ pub enum RequestKind {
     Offload,
     /// Delivers a share group's dead records to its dead-letter topic.
     Deliver,
+    /// Any other background job. Needs feature level 5.
+    Job(JobKind),
 }
 
 /// A request that has failed again and again, and still does.
@@ -86,7 +90,8 @@ pub struct FailingRequest {
     pub kind: RequestKind,
     /// Number of partitions that this entry stands for. It is 1 if the entry names its partition.
     pub count: u64,
-    /// `None` if too many partitions fail to list them all, or the user may not describe this one.
+    /// `None` if too many partitions fail to list them all, the user may not describe this one, or the
+    /// work concerns no partition.
     pub partition: Option<String>,
     /// The share group of a delivery.
     pub group: Option<String>,

@@ -90,10 +90,12 @@ problem_kinds! {
     CertificateExpired = "certificate_expired", Warning, "runbooks.md#a-certificate-expires";
     /// Ends when the node's next check of the bucket succeeds.
     BucketUnusable = "bucket_unusable", Warning, "runbooks.md#the-bucket-is-unusable";
-    /// Ends when a pass succeeds, or none is due.
+    /// Ends when a pass succeeds, or none is needed.
     OffloadFailing = "offload_failing", Warning, "runbooks.md#data-is-not-offloaded";
     /// Ends when the group has no dead records in the partition.
     DeliveryFailing = "delivery_failing", Warning, "runbooks.md#dead-letters-are-not-written";
+    /// Ends when the work succeeds, or is no longer needed.
+    JobFailing = "job_failing", Warning, "runbooks.md#a-background-job-keeps-failing";
     /// Ends with the transaction.
     TransactionStalled = "transaction_stalled", Warning, "transactions.md#a-read_committed-consumer-is-stuck";
     /// Ends when the replicas have caught up.

@@ -12,9 +12,11 @@ use walrus_common::platform::{exec, random};
 use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
 use walrus_context::error::{BrokerError, ErrorKind};
+use walrus_context::jobs::Outcome;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{
-    Attempt, Command, CompactionStep, EvictedBatch, Loss, Outcome, Phase, SegmentInfo, TopicConfig, seal_times,
+    Attempt, Command, CompactionStep, EvictedBatch, Loss, PartitionInfo, Phase, SegmentInfo, State, TopicConfig,
+    seal_times,
 };
 use walrus_partitions::bucket_cache::Listing;
 use walrus_partitions::compaction::Claim;
@@ -23,7 +25,7 @@ use walrus_partitions::partition::producer_state::RETRY_WINDOW;
 use walrus_partitions::read::bucket;
 use walrus_partitions::{Log, producer_replay};
 
-use super::plan::{Facts, Plan};
+use super::plan::{Facts, Plan, lists_deleted_records};
 use super::transfer::Transfers;
 use crate::retention;
 
@@ -35,6 +37,16 @@ pub(super) const VERSION_MAX: u64 = 1 << 56;
 pub(super) fn is_due(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
     let is_due = |facts: &Facts<'_>| may_expire(facts) || needs_manifest(facts);
     with_facts(log, partition, clock, is_due).unwrap_or(false)
+}
+
+/// Returns true if the partition needs a pass, whichever node leads it and whoever has its claim. Leadership can rotate
+/// within seconds. If that ended a failure, no node would ever fail for long enough to report it.
+pub(super) fn is_needed(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
+    let open_bytes = partition.led_segment().map_or(0, |open| open.size_bytes());
+    log.context().metadata.view(|state| {
+        let facts = state.partition_by_id(partition.id).and_then(|info| facts(log, state, info, open_bytes, clock));
+        facts.is_some_and(|facts| may_expire(&facts) || facts.plan().is_some())
+    })
 }
 
 fn may_expire(facts: &Facts<'_>) -> bool {
@@ -58,26 +70,36 @@ fn with_facts<R>(
         // Stop if `open` is no longer the last segment, as can happen after a pause. It would be counted twice: once in
         // `open_bytes`, and once among the sealed segments.
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
-        let topic = state.topic_of(info);
-        let recapture_ms = log.context().config.remote_delete_delay_ms;
-        let facts =
-            Facts { info, config: &topic.config, configured: topic.configured, open_bytes, clock, recapture_ms };
-        (info.offloaded.is_some() || topic.config.tiering().is_some()).then(|| decide(&facts))
+        facts(log, state, info, open_bytes, clock).as_ref().map(decide)
     })
 }
 
-/// Runs a pass, and returns true if it has changed the partition. It goes on if the partition's leadership moves.
+/// Returns `None` unless the partition is or was tiered.
+fn facts<'a>(
+    log: &Log,
+    state: &'a State,
+    info: &'a PartitionInfo,
+    open_bytes: u64,
+    clock: &'a WallClock,
+) -> Option<Facts<'a>> {
+    let topic = state.topic_of(info);
+    let recapture_ms = log.context().config.remote_delete_delay_ms;
+    let facts = Facts { info, config: &topic.config, configured: topic.configured, open_bytes, clock, recapture_ms };
+    (info.offloaded.is_some() || topic.config.tiering().is_some()).then_some(facts)
+}
+
+/// Runs a pass. It goes on if the partition's leadership moves.
 pub(super) async fn run(
     transfers: &Transfers<'_>,
     partition: &Arc<Partition>,
     clock: &WallClock,
-) -> Result<bool, BrokerError> {
+) -> Result<Outcome, BrokerError> {
     let log = transfers.log;
-    let has_expired = expire(transfers, partition, clock).await?;
+    expire(transfers, partition, clock).await?;
     let open = with_facts(log, partition, clock, |facts| {
         needs_manifest(facts).then(|| (facts.info.last().number, facts.open_bytes))
     });
-    let Some((open_number, open_bytes)) = open.flatten() else { return Ok(has_expired) };
+    let Some((open_number, open_bytes)) = open.flatten() else { return Ok(Outcome::Postponed) };
     let claim = Claim::begin(log, partition).await?;
     let facts = Facts {
         info: &claim.info,
@@ -87,7 +109,7 @@ pub(super) async fn run(
         clock,
         recapture_ms: log.context().config.remote_delete_delay_ms,
     };
-    let Some(mut plan) = facts.plan() else { return Ok(has_expired) };
+    let Some(mut plan) = facts.plan() else { return Ok(Outcome::Postponed) };
     let mut batches = None;
     if let Plan::Upload { evict_before, .. } = &mut plan
         && evicts_recent(&claim, *evict_before)
@@ -107,7 +129,9 @@ pub(super) async fn run(
     // The folder may have objects of an earlier partition with this id, if the cluster was restored from a backup.
     let names =
         if claim.info.offloaded.is_none() { transfers.storage.folder().list(partition.id).await? } else { Vec::new() };
-    Pass::begin(transfers, claim, &names, batches).await?.run(plan, |_| true).await.map(|()| !is_idle)
+    Pass::begin(transfers, claim, &names, batches).await?.run(plan, |_| true).await?;
+    // A pass is limited in size, and may have left work for the next one.
+    Ok(if is_idle { Outcome::Postponed } else { Outcome::Progressed })
 }
 
 /// Returns true if the eviction may include batches that producers still retry. The metadata should then list those
@@ -119,15 +143,15 @@ fn evicts_recent(claim: &Claim, evict_before: Offset) -> bool {
 }
 
 /// Writes a new manifest, for which the segments on disk are uploaded again if their objects are missing or `damaged`.
-/// Any node may do this. Returns true if it has changed the partition.
+/// Any node may do this.
 pub(super) async fn repair(
     transfers: &Transfers<'_>,
     partition: &Arc<Partition>,
     clock: &WallClock,
     damaged: &BTreeSet<ObjectName>,
-) -> Result<bool, BrokerError> {
+) -> Result<Outcome, BrokerError> {
     // Apply retention first, so that it still happens if the repair below keeps failing.
-    let has_expired = expire(transfers, partition, clock).await?;
+    expire(transfers, partition, clock).await?;
     let claim = Claim::begin(transfers.log, partition).await?;
     let is_tiered = claim.info.offloaded.is_some() || claim.config.tiering().is_some();
     if is_tiered {
@@ -143,16 +167,16 @@ pub(super) async fn repair(
         Pass::begin(transfers, claim, &names, None).await?.run(plan, is_usable).await?;
     }
     transfers.storage.finish_repair(partition.id, damaged);
-    Ok(has_expired || is_tiered)
+    Ok(Outcome::Progressed)
 }
 
-/// Applies the topic's retention to the evicted segments. Returns true if that has moved the log start offset.
+/// Applies the topic's retention to the evicted segments.
 ///
 /// This is a command of its own, so that a manifest never omits a segment whose deletion is not committed.
-async fn expire(transfers: &Transfers<'_>, partition: &Partition, clock: &WallClock) -> Result<bool, BrokerError> {
+async fn expire(transfers: &Transfers<'_>, partition: &Partition, clock: &WallClock) -> Result<(), BrokerError> {
     let log = transfers.log;
     let due = with_facts(log, partition, clock, |facts| facts.info.evicted().copied().filter(|_| may_expire(facts)));
-    let Some(offloaded) = due.flatten() else { return Ok(false) };
+    let Some(offloaded) = due.flatten() else { return Ok(()) };
     let manifest = transfers.storage.listing(partition.id, &offloaded).await?;
     let trim = with_facts(log, partition, clock, |facts| {
         // Stop if the manifest has changed since it was loaded. `expired_end` subtracts these segments from the total
@@ -161,8 +185,10 @@ async fn expire(transfers: &Transfers<'_>, partition: &Partition, clock: &WallCl
         let upto = facts.expired_end(manifest.segments.iter().map(SegmentObject::for_retention))?;
         Some(Command::Trim { partition_id: partition.id, upto, configured: Some(facts.configured) })
     });
-    let Some(trim) = trim.flatten() else { return Ok(false) };
-    Ok(log.context().metadata.propose(trim).await? != Outcome::Stale)
+    if let Some(trim) = trim.flatten() {
+        log.context().metadata.propose(trim).await?;
+    }
+    Ok(())
 }
 
 /// Returns the offset before which retention would delete a mirror's evicted records if it were promoted now. If the
@@ -219,24 +245,21 @@ impl<'a> Pass<'a> {
         // that the sweeper is about to delete, and evicting a segment on the strength of that object would lose its
         // records.
         let is_uploaded_again = listing.as_ref().is_some_and(|listing| listing.is_rebuilt()) && plan != Plan::Restate;
-        let mut segments = listing.map_or_else(Vec::new, |listing| listing.segments.clone());
-        segments.retain(|segment| {
-            let Range { start, end } = segment.offsets();
-            info.stored_offsets(
-                start.max(info.first_offset()),
-                if is_uploaded_again { end.min(first_local) } else { end },
-            ) > 0
-        });
+        let kept = info.first_offset()..if is_uploaded_again { first_local } else { Offset(u64::MAX) };
+        let mut segments = Vec::new();
+        for segment in listing.as_ref().map_or(&[][..], |listing| &listing.segments) {
+            segments.extend(self.is_still_listed(segment, &kept).await?.then_some(*segment));
+        }
         // Fail if the rebuilt list has records without a known object. A new manifest would not name that object, so if
         // an operator put it back later, the sweeper would delete it as unused.
         if let Some(unknown) = segments.iter().find(|segment| segment.is_unknown()) {
             let missing = self.transfers.storage.folder().missing(info.id, unknown);
             return Err(BrokerError::new(ErrorKind::Corrupt, format!("the manifest is lost, and {missing}")));
         }
-        let Plan::Upload { required_end, end, evict_before } = plan else {
-            let swaps = info.offloaded.as_deref().map_or(0, |offloaded| offloaded.swaps);
-            return self.install(segments, swaps, Offset(0)).await;
-        };
+        let Plan::Upload { required_end, end, evict_before } = plan else { return self.restate(segments).await };
+        // The sweeper deletes expired objects once a manifest omits them. That must not depend on the uploads, which
+        // may fail precisely because those objects fill the bucket.
+        let without_uploads = (lists_deleted_records(info) && !is_uploaded_again).then(|| segments.clone());
         let mut listed = segments.split_off(segments.partition_point(|segment| segment.base_offset < first_local));
         listed.retain(|object| is_usable(object.name()));
         let mut failure = None;
@@ -254,12 +277,41 @@ impl<'a> Pass<'a> {
                     failure = Some(error);
                     break;
                 }
-                Err(error) => return Err(error),
+                Err(error) => {
+                    if let Some(segments) = without_uploads {
+                        self.restate(segments).await?;
+                    }
+                    return Err(error);
+                }
             }
         }
         let swaps = info.compaction.swaps;
         self.install(segments, swaps, evict_before).await?;
         failure.map_or(Ok(()), Err)
+    }
+
+    /// Returns true if the next manifest needs an object for the offsets that are `kept`.
+    async fn is_still_listed(&self, segment: &SegmentObject, kept: &Range<Offset>) -> Result<bool, BrokerError> {
+        let info = &self.claim.info;
+        let start = segment.base_offset.max(kept.start);
+        let end = segment.offsets().end.min(kept.end);
+        if info.stored_offsets(start, end) > 0 {
+            return Ok(true);
+        }
+        if start >= end || info.transactions.is_none() || segment.is_unknown() {
+            return Ok(false);
+        }
+        // All its records are lost, but its summary may still tell how earlier transactions have ended.
+        match self.transfers.storage.folder().trailer(info.id, segment).await {
+            Err(error) if !error.is_damage() => Err(error.into()),
+            trailer => Ok(trailer.is_ok()),
+        }
+    }
+
+    /// Installs a manifest with `segments` of the current one, and evicts nothing.
+    async fn restate(self, segments: Vec<SegmentObject>) -> Result<(), BrokerError> {
+        let swaps = self.claim.info.offloaded.as_deref().map_or(0, |offloaded| offloaded.swaps);
+        Pass { batches: None, ..self }.install(segments, swaps, Offset(0)).await
     }
 
     /// Returns the times of each sealed segment in the chain.

@@ -58,10 +58,8 @@ impl Facts<'_> {
     /// Returns `None` if the current manifest is up to date, and no segment is due for eviction.
     pub(super) fn plan(&self) -> Option<Plan> {
         let info = self.info;
-        let is_outdated = info.offloaded.as_deref().is_some_and(|offloaded| {
-            let has_deleted_records = offloaded.log_start_offset < info.first_offset().min(offloaded.end);
-            has_deleted_records || offloaded.configured != self.configured
-        });
+        let is_outdated = info.offloaded.as_deref().is_some_and(|offloaded| offloaded.configured != self.configured)
+            || lists_deleted_records(info);
         let Some(tiering) = self.config.tiering() else { return is_outdated.then_some(Plan::Restate) };
 
         let offloaded_end = info.offloaded_end();
@@ -117,6 +115,11 @@ impl Facts<'_> {
         });
         expired.last().map(|segment| segment.end).filter(|end| *end > info.first_offset())
     }
+}
+
+/// Returns true if the partition's manifest lists records that have been deleted since it was written.
+pub(super) fn lists_deleted_records(info: &PartitionInfo) -> bool {
+    info.offloaded.as_deref().is_some_and(|it| it.log_start_offset < info.first_offset().min(it.end))
 }
 
 /// Returns the sealed segments that follow the last offloaded record, oldest first.

@@ -16,7 +16,7 @@ use walrus_partitions::Log;
 use walrus_partitions::bucket_cache::{Listing, RemoteStorage};
 use walrus_partitions::partition::Partition;
 
-use super::{check_interval, require_own_bucket};
+use super::require_own_bucket;
 
 /// How long a request waits for an upload, besides the wait for the offloader's next round.
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
@@ -164,11 +164,11 @@ async fn replace(
 ) -> Result<(), BrokerError> {
     storage.request_repair(info.id, Some(object.name()));
     let repaired = async {
-        while storage.repairs().contains_key(&info.id) {
+        while storage.repair_of(info.id).is_some() {
             tokio::time::sleep(UPLOAD_CHECK).await;
         }
     };
-    tokio::time::timeout(UPLOAD_TIMEOUT + check_interval(log), repaired).await.map_err(|_| {
+    tokio::time::timeout(UPLOAD_TIMEOUT + log.context().check_interval(), repaired).await.map_err(|_| {
         let text =
             "a damaged object has not been uploaded again yet; the node keeps trying, and `cluster status` says why";
         BrokerError::new(ErrorKind::Timeout, text)

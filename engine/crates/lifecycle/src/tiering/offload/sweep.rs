@@ -4,34 +4,40 @@
 //! deletes what was unused by then. The delay lets readers finish with an older manifest, and lets a copy of the
 //! cluster find the token that came with the observation.
 //!
-//! The sweeper also [audits](audit) each folder that it lists, and all of them when it starts.
+//! The sweeper also [audits](audit) each partition that has changed or whose folder is gone, and all of them when it
+//! starts. It takes them from the metadata, because the bucket does not list a folder that has lost all its objects.
 //!
 //! *Invariant:* an object is deleted only if, at the time of the observation, the attempt that wrote it had ended, and
 //! the current manifest named neither it nor an earlier upload of its segment. No later manifest names such an object.
-//! That includes a rebuilt manifest, unless the newer uploads of the segment are damaged.
+//! That includes a rebuilt manifest, unless the newer uploads of the segment are damaged. A full bucket also loses
+//! the objects that lay entirely below the log start offset: see [`expired_if_full`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_bucket::{ObjectName, SegmentObject};
+use walrus_bucket::{BucketError, ObjectName, SegmentObject};
 use walrus_common::collections::CollectOrdered;
 use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::records::RecordFormat;
-use walrus_common::types::PartitionId;
-use walrus_context::error::BrokerError;
+use walrus_common::types::{Offset, PartitionId};
+use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
 use walrus_metadata::state::{Offloaded, PartitionInfo, State};
 use walrus_partitions::Log;
 use walrus_partitions::bucket_cache::RemoteStorage;
 use walrus_partitions::failures::Attempt;
 
+use super::cluster_token;
 use super::pass::VERSION_MAX;
-use super::{check_interval, cluster_token};
 
-/// Maximum number of deletions or audits in flight.
+/// Maximum number of partitions that are swept at once.
+const PARTITIONS_MAX: usize = 4;
+/// Maximum number of deletions in flight for one partition.
 const REQUESTS_MAX: usize = 8;
 /// Interval at which a node checks whether it has become the Raft leader.
 const LEADER_CHECK: Duration = Duration::from_millis(200);
@@ -44,6 +50,7 @@ struct Observed {
     manifest: Option<Offloaded>,
     /// See [`walrus_metadata::state::PartitionInfo::before_loss`].
     before_loss: Option<Offloaded>,
+    log_start_offset: Offset,
 }
 
 /// Returns `None` for an id that the cluster has not assigned yet.
@@ -53,91 +60,186 @@ fn observe(state: &State, id: PartitionId) -> Option<Observed> {
             ended_below: info.compaction.steps,
             manifest: info.offloaded.as_deref().copied(),
             before_loss: info.before_loss.as_deref().copied(),
+            log_start_offset: info.first_offset(),
         }),
-        None => state.is_deleted(id).then_some(Observed { ended_below: u64::MAX, manifest: None, before_loss: None }),
+        None => state.is_deleted(id).then_some(Observed {
+            ended_below: u64::MAX,
+            manifest: None,
+            before_loss: None,
+            log_start_offset: Offset(0),
+        }),
     }
 }
 
-/// What a Raft leader remembers between its sweeps.
-#[derive(Default)]
-struct Sweeper {
+/// The partitions that were swept, so that an unchanged one costs no request.
+type Clean = Mutex<BTreeMap<PartitionId, Observed>>;
+
+/// The job that sweeps the bucket whenever this node is the Raft leader.
+pub struct SweepJob {
+    log: Arc<Log>,
     /// The partitions to sweep next, as they were at the last sweep.
     due: BTreeMap<PartitionId, Observed>,
-    /// The partitions that were swept, so that an unchanged one costs no request.
-    clean: BTreeMap<PartitionId, Observed>,
-    has_audited_all: bool,
+    /// Tasks have a weak reference, so that they end when the job starts over.
+    clean: Arc<Clean>,
+    /// `None` before the first sweep, which is due at once. It deletes nothing, but it writes a new token. If this
+    /// cluster is a copy of another, that token reveals the conflict right after the start.
+    next: Option<Instant>,
 }
 
-pub(super) async fn run(log: &Log, storage: &RemoteStorage) {
-    let is_leader = || log.context().metadata.leader() == Some(log.context().config.node_id);
-    let delay = Duration::from_millis(log.context().config.remote_delete_delay_ms);
-    loop {
-        let mut sweeper = Sweeper::default();
-        // Sweep at once. The first sweep deletes nothing, but it writes a new token. If this cluster is a copy of
-        // another, that token reveals the conflict right after the start.
-        let mut next = Instant::now();
-        while is_leader() {
-            if sweeper.has_audited_all && storage.status().has_conflict {
-                // Start over after a conflict. The other cluster may have written to the folders, so the earlier
-                // observations and audits are no longer valid.
-                (sweeper, next) = (Sweeper::default(), Instant::now());
+/// The sweep of one partition.
+#[derive(Clone)]
+struct Sweep {
+    log: Arc<Log>,
+    clean: Weak<Clean>,
+    id: PartitionId,
+    observed: Observed,
+    /// False for an audit alone, which need not wait for the delay.
+    deletes: bool,
+}
+
+impl Job for SweepJob {
+    fn pace(&self) -> Pace {
+        Pace::every(self.log.context().check_interval(), PARTITIONS_MAX).without_delay()
+    }
+
+    fn round(&mut self) -> BoxFuture<'_, JobResult> {
+        Box::pin(async move {
+            let log = Arc::clone(&self.log);
+            if self.must_start_over() {
+                *self = SweepJob::new(Arc::clone(&log));
             }
-            if Instant::now() >= next {
-                let swept = sweeper.sweep(log, storage).await.unwrap_or_else(|error| {
-                    storage.update_status(|status| status.offload_failures += 1);
-                    tracing::warn!(%error, "failed to sweep remote storage; the sweep will be repeated");
-                    false
-                });
-                next = Instant::now() + if swept { delay } else { check_interval(log) };
+            match log.remote_storage() {
+                Some(storage) if self.is_due() => self.sweep(storage).await,
+                _ => Ok(Outcome::Done),
             }
-            tokio::time::sleep(LEADER_CHECK).await;
-        }
-        tokio::time::sleep(LEADER_CHECK).await;
+        })
+    }
+
+    fn wanted(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.log.remote_storage().is_none() {
+                return std::future::pending().await;
+            }
+            loop {
+                tokio::time::sleep(LEADER_CHECK).await;
+                if self.is_due() || self.must_start_over() {
+                    return;
+                }
+            }
+        })
     }
 }
 
-impl Sweeper {
-    /// Returns false if the bucket is not usable.
-    async fn sweep(&mut self, log: &Log, storage: &RemoteStorage) -> Result<bool, BrokerError> {
-        while let Some((id, observed)) = self.due.first_key_value().map(|(id, observed)| (*id, *observed)) {
-            if !cluster_token::check(log, storage).await {
-                return Ok(false);
-            }
-            self.due.remove(&id);
-            match delete_unused(log, storage, id, &observed).await {
-                // Do not remember a deleted partition as clean. Its folder is gone now, and if a late upload creates it
-                // again, the next sweep must delete that object too.
-                Ok(()) if observed.ended_below == u64::MAX => {}
-                Ok(()) => _ = self.clean.insert(id, observed),
-                Err(error) => {
-                    storage.update_status(|status| status.offload_failures += 1);
-                    tracing::warn!(
-                        partition_id = %id, %error,
-                        "failed to delete unused objects; the next sweep retries"
-                    );
-                }
-            }
-        }
-        let ids = storage.folder().partitions().await?;
-        let observed: BTreeMap<PartitionId, Observed> = log
-            .context()
-            .metadata
-            .view(|state| ids.iter().filter_map(|id| Some((*id, observe(state, *id)?))).collect_ordered());
+impl SweepJob {
+    pub fn new(log: Arc<Log>) -> Self {
+        SweepJob { log, due: BTreeMap::new(), clean: Arc::default(), next: None }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.log.context().metadata.leader() == Some(self.log.context().config.node_id)
+    }
+
+    fn is_due(&self) -> bool {
+        self.is_leader() && self.log.is_cleaned() && self.next.is_none_or(|next| Instant::now() >= next)
+    }
+
+    /// Returns true if the earlier observations and audits are no longer valid. After a conflict, the other cluster may
+    /// have written to the folders.
+    fn must_start_over(&self) -> bool {
+        let has_conflict = || self.log.remote_storage().is_some_and(|storage| storage.status().has_conflict);
+        self.next.is_some() && (!self.is_leader() || has_conflict())
+    }
+
+    async fn sweep(&mut self, storage: &RemoteStorage) -> JobResult {
+        self.submit_due(true);
+        self.due.clear();
+        let listed = match storage.folder().partitions().await {
+            Err(_) if storage.status().problem.is_some() => return Ok(Outcome::Postponed),
+            listed => listed?,
+        };
+        let context = self.log.context();
+        self.log.catch_up().await?;
+        let observed: BTreeMap<PartitionId, Observed> = context.metadata.view(|state| {
+            let offloaded = state.partitions.values().filter(|info| info.offloaded.is_some()).map(|info| info.id);
+            offloaded.chain(listed.iter().copied()).filter_map(|id| Some((id, observe(state, id)?))).collect_ordered()
+        });
         // Renew the token after the observation. A copy of the cluster that was taken before the observation may still
         // need the objects that the next sweep deletes. Such a copy cannot know the new token, so it finds the token
         // foreign and reports a conflict, which stops the deletion.
-        if !cluster_token::renew(log, storage).await? {
-            return Ok(false);
+        let Some(outdated) = cluster_token::renew(&self.log, storage).await? else { return Ok(Outcome::Postponed) };
+        context.jobs.submit(JobKind::Sweep, Subject::Node, (Arc::clone(&self.log), outdated), delete_tokens);
+        self.clean.lock().retain(|id, clean| observed.get(id) == Some(clean) && listed.binary_search(id).is_ok());
+        self.due = observed;
+        if self.next.is_none() {
+            self.submit_due(false);
         }
-        self.clean.retain(|id, clean| observed.get(id) == Some(clean));
-        self.due = observed.into_iter().filter(|(id, _)| !self.clean.contains_key(id)).collect_ordered();
-        if !std::mem::replace(&mut self.has_audited_all, true) {
-            let audits: Vec<_> = self.due.iter().map(|(id, observed)| audit(log, storage, *id, observed)).collect();
-            // The next sweep repeats an audit that has failed.
-            stream::iter(audits).buffer_unordered(REQUESTS_MAX).for_each(async |_| ()).await;
-        }
-        Ok(true)
+        self.next = Some(Instant::now() + Duration::from_millis(context.config.remote_delete_delay_ms));
+        Ok(Outcome::Done)
     }
+
+    fn submit_due(&self, deletes: bool) {
+        for (&id, &observed) in self.due.iter().filter(|(id, observed)| self.clean.lock().get(id) != Some(observed)) {
+            let sweep = Sweep { log: Arc::clone(&self.log), clean: Arc::downgrade(&self.clean), id, observed, deletes };
+            self.log.context().jobs.submit(JobKind::Sweep, Subject::Partition(id), sweep, sweep_partition);
+        }
+    }
+}
+
+fn storage_of(log: &Log) -> &RemoteStorage {
+    log.remote_storage().expect("only a node with a bucket sweeps")
+}
+
+async fn delete_tokens((log, keys): (Arc<Log>, Vec<String>)) -> JobResult {
+    for key in keys {
+        storage_of(&log).folder().objects().delete(&key).await?;
+    }
+    Ok(Outcome::Done)
+}
+
+async fn sweep_partition(Sweep { log, clean, id, observed, deletes }: Sweep) -> JobResult {
+    let storage = storage_of(&log);
+    // The status saves each task the timeout of its own check during an outage.
+    let is_usable = storage.status().problem.is_none() && (!deletes || cluster_token::check(&log, storage).await);
+    let Some(clean) = clean.upgrade() else { return Ok(Outcome::Done) };
+    if !is_usable {
+        return Ok(Outcome::Postponed);
+    }
+    let unused = match audit(&log, storage, id, &observed).await {
+        // The observed manifest is lost. Replacing it is the offloader's work, and the next sweep observes the new one.
+        Err(error) if error.is_damage() => return Ok(Outcome::Done),
+        audited => audited?,
+    };
+    if deletes {
+        let expired = expired_if_full(&log, storage, id, &observed).await?;
+        let is_settled = expired.is_none();
+        delete(storage, id, &observed, [unused, expired.unwrap_or_default()].concat()).await?;
+        // Do not remember a deleted partition as clean. Its folder is gone now, and if a late upload creates it again,
+        // the next sweep must delete that object too.
+        if is_settled && observed.ended_below != u64::MAX {
+            clean.lock().insert(id, observed);
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+/// Returns the expired objects that the current manifest still names, if the bucket has no room for its successor.
+/// Returns `None` if it names none.
+///
+/// A new manifest normally comes first, so that a restore never finds one whose objects are missing. In a full bucket,
+/// that order would keep the expired objects forever.
+async fn expired_if_full(
+    log: &Log,
+    storage: &RemoteStorage,
+    id: PartitionId,
+    observed: &Observed,
+) -> Result<Option<Vec<ObjectName>>, BucketError> {
+    let current = log.context().metadata.view(|state| observe(state, id)?.manifest);
+    let has_expired = |it: &Offloaded| it.oldest.is_some_and(|oldest| oldest.end <= observed.log_start_offset);
+    let Some(offloaded) = current.filter(|it| current == observed.manifest && has_expired(it)) else { return Ok(None) };
+    let manifest = storage.read_manifest(id, &offloaded).await?;
+    let is_full = !storage.folder().has_room_for(manifest.encode().0.len()).await?;
+    let expired = manifest.segments.iter().filter(|it| is_full && it.offsets().end <= observed.log_start_offset);
+    Ok(Some(expired.map(SegmentObject::name).collect()))
 }
 
 /// Lists a partition's objects and compares them with its observed manifest. Requests a repair if the manifest is lost,
@@ -150,7 +252,7 @@ async fn audit(
     storage: &RemoteStorage,
     id: PartitionId,
     observed: &Observed,
-) -> Result<Vec<ObjectName>, BrokerError> {
+) -> Result<Vec<ObjectName>, BucketError> {
     let mut names = storage.folder().list(id).await?;
     let current = log.context().metadata.view(|state| state.partition_by_id(id).cloned());
     let mut segments = Vec::new();
@@ -215,14 +317,14 @@ fn used_by(manifest: Option<Offloaded>, segments: &[SegmentObject]) -> BTreeSet<
         .collect_ordered()
 }
 
-async fn delete_unused(
-    log: &Log,
+/// Deletes those of the `unused` objects that no running pass and no earlier manifest needs.
+async fn delete(
     storage: &RemoteStorage,
     id: PartitionId,
     observed: &Observed,
-) -> Result<(), BrokerError> {
+    mut unused: Vec<ObjectName>,
+) -> Result<(), BucketError> {
     let folder = storage.folder();
-    let mut unused = audit(log, storage, id, observed).await?;
     let mut used = BTreeSet::new();
     if let Some(kept) = &observed.before_loss {
         used = used_by(observed.before_loss, &storage.read_manifest(id, kept).await?.segments);

@@ -27,28 +27,29 @@ const READ_BYTES: usize = if cfg!(feature = "sim") { 512 } else { 1 << 20 };
 /// Maximum number of parts for a segment's batches. S3 allows 10,000 in all.
 const PARTS_PER_OBJECT_MAX: u64 = 9000;
 
-/// What a node's passes share.
-pub(super) struct Transfers<'a> {
-    pub(super) log: &'a Arc<Log>,
-    pub(super) storage: &'a RemoteStorage,
+/// The limits that a node's passes share.
+pub(super) struct TransferLimits {
     /// One permit per part in memory.
     parts: Arc<Semaphore>,
     uploads: TokenBucket,
     read_backs: TokenBucket,
 }
 
-impl<'a> Transfers<'a> {
-    pub(super) fn new(log: &'a Arc<Log>, storage: &'a RemoteStorage) -> Self {
+impl TransferLimits {
+    pub(super) fn new(log: &Log) -> Self {
         let throttle = || TokenBucket::background(log.context().config.offload_bytes_per_second);
-        Transfers {
-            log,
-            storage,
-            parts: Arc::new(Semaphore::new(PARTS_MAX)),
-            uploads: throttle(),
-            read_backs: throttle(),
-        }
+        TransferLimits { parts: Arc::new(Semaphore::new(PARTS_MAX)), uploads: throttle(), read_backs: throttle() }
     }
+}
 
+/// What a pass needs to move segments.
+pub(super) struct Transfers<'a> {
+    pub(super) log: &'a Arc<Log>,
+    pub(super) storage: &'a RemoteStorage,
+    pub(super) limits: &'a TransferLimits,
+}
+
+impl Transfers<'_> {
     /// Uploads a sealed segment of `count` records and about `bytes`. Verifies every batch on the way. Returns the
     /// position at which the batches end, and the size of the object.
     pub(super) async fn upload(
@@ -66,7 +67,7 @@ impl<'a> Transfers<'a> {
         parts.push(encoder.header(label).into()).await?;
         while let Some(from) = encoder.missing() {
             let batches = self.next_batches(&mut encoder, spec, replicas, from).await?;
-            self.uploads.pace(batches.len()).await;
+            self.limits.uploads.pace(batches.len()).await;
             parts.push(batches).await?;
         }
         let before_loss = match self.log.partitions().by_id(spec.uid.partition_id) {
@@ -116,8 +117,8 @@ impl<'a> Transfers<'a> {
 
     async fn verify_extent(&self, id: PartitionId, object: &SegmentObject, extent: &Extent) -> Result<(), BucketError> {
         let folder = self.storage.folder();
-        self.read_backs.pace((extent.bytes.end - extent.bytes.start) as usize).await;
-        let _memory = self.parts.acquire().await;
+        self.limits.read_backs.pace((extent.bytes.end - extent.bytes.start) as usize).await;
+        let _memory = self.limits.parts.acquire().await;
         let bytes = folder.extent(id, object, extent).await?;
         exec::block_in_place(|| extent.verify(&bytes)).map_err(|defect| folder.corrupt(id, object.name(), &defect))
     }
@@ -158,7 +159,7 @@ impl Parts<'_> {
             let part = if let Some(part) = &mut self.next {
                 part
             } else {
-                let memory = Arc::clone(&self.transfers.parts).acquire_owned().await.expect("is never closed");
+                let memory = Arc::clone(&self.transfers.limits.parts).acquire_owned().await.expect("is never closed");
                 self.next.insert(Part { buffer: pool::take(self.part_bytes), bytes: 0, memory })
             };
             let piece = bytes.split_to(bytes.len().min(self.part_bytes - part.bytes));

@@ -3,6 +3,9 @@
 //! *Invariant:* every transaction with a record below `stable_before` has ended in a sealed segment or at a gap. A
 //! rollover records the last stable offset there, so the next leader merges only the indexes from that offset on, which
 //! are usually none or one. Any node can decide the records below it without the leader.
+//!
+//! *Invariant:* a transaction that a gap aborts is reported as lost before any reader or compaction acts on that. It
+//! may have been committed and served before the damage.
 
 mod indexes;
 mod walk;
@@ -11,10 +14,11 @@ use futures_util::future::BoxFuture;
 use std::ops::Range;
 use std::sync::Arc;
 
-use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_context::error::BrokerError;
+use walrus_metadata::state::Command;
 
 use self::indexes::Sealed;
 use self::walk::Walk;
@@ -202,7 +206,14 @@ pub(crate) async fn outcomes_here(
         let segment = if let Some(segment) = segment {
             segment
         } else {
-            let object = bucket::segment_at(log, partition, offset).await?;
+            // A segment counts even if it begins with a gap, as it does on disk: its summary may have survived.
+            let Some(object) = bucket::segment_around(log, partition, offset).await? else {
+                if offset == start || partition.skip_gap(offset).is_none_or(|next| next == offset) {
+                    return Err(BrokerError::not_ready("the records were just removed; try again"));
+                }
+                walk.add_gap(offset);
+                break;
+            };
             Sealed { uid: object.uid(partition.id), base_offset: object.base_offset, count: object.count }
         };
         walk.add_segment(&*indexes::load(log, partition, segment).await?, segment.base_offset, segment.count);
@@ -211,13 +222,34 @@ pub(crate) async fn outcomes_here(
             walk.open.clear();
         }
     }
-    Ok(walk.finish(offset))
+    let outcomes = walk.finish(offset);
+    if !outcomes.aborted.is_empty() && !partition.chain().gaps.is_empty() {
+        Box::pin(report_aborts_at_gaps(log, partition, &outcomes)).await?;
+    }
+    Ok(outcomes)
+}
+
+/// Adds the transactions that end at a gap to the partition's reported loss, unless it includes them already.
+async fn report_aborts_at_gaps(log: &Log, partition: &Partition, outcomes: &Outcomes) -> Result<(), BrokerError> {
+    let metadata = &log.context.metadata;
+    if metadata.level() < Level::TRANSACTIONS_AT_GAPS {
+        return Ok(());
+    }
+    for offsets in outcomes.aborted.iter().map(|aborted| aborted.first_offset..aborted.end) {
+        if metadata.view(|state| state.partition_by_id(partition.id).is_some_and(|it| it.is_unreported_abort(&offsets)))
+        {
+            let Range { start: from, end: next } = offsets;
+            metadata.propose(Command::RecordAbortedByLoss { partition_id: partition.id, offsets }).await?;
+            tracing::error!(partition = %partition.name, %from, %next, "a transaction ends at a gap, and counts as aborted");
+        }
+    }
+    Ok(())
 }
 
 /// What a chain has at an offset.
 enum Part {
     Sealed(Sealed),
-    /// A segment that only the manifest lists.
+    /// Offsets that only the manifest describes.
     Evicted,
     /// The records before `next` were lost, or their segments were deleted.
     Gap {
@@ -234,7 +266,7 @@ fn stored_from(chain: &Chain) -> Offset {
 /// Unlike [`Chain::locate`], this ignores the log start offset, because a batch may begin before it.
 fn part_at(partition_id: PartitionId, chain: &Chain, offset: Offset) -> Part {
     if let Some(evicted) = chain.evicted.as_ref().filter(|_| offset < chain.segments[0].base_offset) {
-        let next = skip_gaps(offset.max(evicted.manifest.start), &chain.gaps);
+        let next = offset.max(evicted.manifest.start);
         return if next == offset { Part::Evicted } else { Part::Gap { next } };
     }
     let next = chain.segments.partition_point(|entry| entry.base_offset <= offset);

@@ -152,6 +152,13 @@ impl Segment {
         read(summarizer.summary.transactions(), self.committed().min(summarizer.summary.end))
     }
 
+    /// Returns the latest batches of each producer among the first `count` records, and perhaps later ones. Returns
+    /// `None` unless they are known without I/O.
+    pub fn producer_batches(&self, count: u64) -> Option<Vec<ProducerBatch>> {
+        let summarizer = self.inner().summarizer.lock();
+        summarizer.summary.producer_batches().filter(|_| summarizer.summary.end >= count).map(<[_]>::to_vec)
+    }
+
     /// Returns the indices below `count` that are known, without I/O, to have no record.
     pub fn holes(&self, count: u64) -> Holes {
         let mut holes = self.inner().summarizer.lock().summary.holes.clone();

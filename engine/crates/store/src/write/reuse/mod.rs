@@ -207,8 +207,7 @@ pub(crate) fn trim_at_startup(
         if fs::exists(files.path(uid))? {
             match trim_by_marks(files, disk, uid, lost_page_cache, is_suspect(uid)) {
                 Err(error) if salvage::is_unreadable(&error) => {
-                    let file = files.get(uid)?;
-                    salvage::zero_unreadable(&file, disk)?;
+                    let file = salvage::zero_unreadable(files, uid, disk)?;
                     // The error may have come from the fsync, and a second one would then succeed without writing.
                     recovery::rewrite(&file, disk)?;
                     trim_by_marks(files, disk, uid, lost_page_cache, false)?;

@@ -7,8 +7,8 @@ use walrus_common::collections::SortCold;
 use walrus_common::types::{Delays, NodeId, split_partition};
 
 use super::{
-    Affected, ClusterReport, Contact, FailingRequest, ImpairedPartitions, Member, NodeReport, Problem, ProblemKind,
-    RequestKind, Severity,
+    Affected, ClusterReport, Contact, FailingRequest, ImpairedPartitions, JobKind, Member, NodeReport, Problem,
+    ProblemKind, RequestKind, Severity,
 };
 
 /// What is said about a node with [damaged coordinators](NodeReport::damaged_coordinators), after "node N".
@@ -193,15 +193,24 @@ fn check_report(id: NodeId, report: &NodeReport, all: &mut Vec<Problem>) {
 
 fn of_failing(id: NodeId, failing: &FailingRequest) -> Problem {
     let FailingRequest { kind, count, partition, group, offset, error } = failing;
+    let subject = partition.as_deref().map_or_else(|| partitions(*count, "other"), full_name);
+    let concerns_node = partition.is_none() && error.is_some();
+    let of_job = |job: JobKind| match partition {
+        Some(_) => format!("{} in {subject}", job.action()),
+        None if *count > 1 => format!("{} in {count} other cases", job.action()),
+        None => job.action().to_owned(),
+    };
     let (kind, action) = match kind {
-        RequestKind::Read => (ProblemKind::ReadsFailing, "read"),
-        RequestKind::Write => (ProblemKind::WritesFailing, "write to"),
-        RequestKind::Offload => (ProblemKind::OffloadFailing, "offload"),
-        RequestKind::Deliver => (ProblemKind::DeliveryFailing, "deliver the dead letters of"),
+        RequestKind::Read => (ProblemKind::ReadsFailing, format!("read {subject}")),
+        RequestKind::Write => (ProblemKind::WritesFailing, format!("write to {subject}")),
+        RequestKind::Offload if concerns_node => (ProblemKind::OffloadFailing, of_job(JobKind::Offload)),
+        RequestKind::Offload => (ProblemKind::OffloadFailing, format!("offload {subject}")),
+        RequestKind::Deliver if concerns_node => (ProblemKind::DeliveryFailing, of_job(JobKind::DeadLetters)),
+        RequestKind::Deliver => (ProblemKind::DeliveryFailing, format!("deliver the dead letters of {subject}")),
+        RequestKind::Job(job) => (ProblemKind::JobFailing, of_job(*job)),
     };
     let parts = [
-        Some(format!("node {id} cannot {action} ")),
-        Some(partition.as_deref().map_or_else(|| partitions(*count, "other"), full_name)),
+        Some(format!("node {id} cannot {action}")),
         offset.map(|offset| format!(" at offset {offset}")),
         group.as_ref().map(|group| format!(" for group {group:?}")),
         Some(error.as_ref().map_or_else(|| "; its log has the details".to_owned(), |error| format!(": {error}"))),

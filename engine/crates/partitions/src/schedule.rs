@@ -10,11 +10,9 @@
 //!
 //! **Invariant:** the task has no work for a sleeping partition. The simulation checks that in every round.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::Instant;
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::PartitionsVersion;
 
@@ -25,8 +23,6 @@ use super::partition::activity::Watcher;
 /// All partitions wake up at this interval, so a missed event delays a partition's work by at most this long. Deadlines
 /// after the next such wake-up need not be stored.
 const SWEEP_INTERVAL_MS: u64 = 3_600_000;
-/// Maximum number of rounds between the attempts for a partition whose passes keep failing.
-const RETRY_ROUNDS_MAX: u32 = 32;
 
 /// The partitions that one task has to visit. Times are in milliseconds since the Unix epoch.
 pub struct Schedule {
@@ -139,40 +135,8 @@ impl Schedule {
     }
 }
 
-/// Delays the next pass over a partition after a failure, because every attempt may read much of the partition.
-pub struct Retries {
-    round: Duration,
-    /// The length of the current delay in rounds, and its end.
-    delays: HashMap<PartitionId, (u32, Instant)>,
-}
-
-impl Retries {
-    /// `round` is the first delay. Each further failure doubles it.
-    pub fn new(round: Duration) -> Self {
-        Retries { round, delays: HashMap::new() }
-    }
-
-    pub fn allows(&self, id: PartitionId) -> bool {
-        self.delays.get(&id).is_none_or(|(_, end)| Instant::now() >= *end)
-    }
-
-    pub fn record(&mut self, id: PartitionId, has_succeeded: bool) {
-        let rounds = self.delays.remove(&id).map_or(1, |(rounds, _)| RETRY_ROUNDS_MAX.min(2 * rounds));
-        if !has_succeeded {
-            self.delays.insert(id, (rounds, Instant::now() + self.round * rounds));
-        }
-    }
-
-    pub fn forget_deleted(&mut self, log: &Log) {
-        self.delays.retain(|id, _| log.partitions.by_id(*id).is_some());
-    }
-}
-
 /// Returns true if this node leads the partition, and has stored and committed all its records. Until then, its size
 /// and its high watermark can change without a further append.
 fn is_at_rest(partition: &Partition) -> bool {
     partition.led_segment().is_some_and(|open| open.next_index() <= open.readable_end())
 }
-
-#[cfg(all(test, not(feature = "sim")))]
-mod tests;

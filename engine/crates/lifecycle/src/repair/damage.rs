@@ -1,0 +1,92 @@
+//! Repairs the damage that reads have met.
+//!
+//! *Invariant:* nothing is written to a file that the device cannot read. A write that covers part of a bad block makes
+//! the file system read that block, and with `errors=remount-ro` the error would stop all partitions on the disk. Such
+//! a file is first replaced by a copy of its readable pages.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use walrus_common::collections::CollectOrdered;
+use walrus_common::platform::exec;
+use walrus_common::types::SegmentUid;
+use walrus_context::jobs::{JobError, JobKind, JobResult, Outcome, Subject};
+use walrus_metadata::balance::Handover;
+use walrus_metadata::state::{SegmentAt, SegmentInfo};
+use walrus_partitions::replication::local_replicas::LOST_AFTER;
+use walrus_store::{Examined, Segment};
+
+use super::Repairs;
+use super::transfer::{blocking, repair_ranges};
+use crate::balancer;
+
+/// Submits a task for each replica in which a read has failed since the last call.
+pub(super) fn submit_reported(repairs: &Arc<Repairs>) {
+    let mut reported = BTreeMap::<SegmentUid, Vec<u64>>::new();
+    for (uid, index) in repairs.log.replicas().take_corruption() {
+        reported.entry(uid).or_default().push(index);
+    }
+    for (uid, indices) in reported {
+        let input = (Arc::clone(repairs), uid, indices);
+        repairs.log.context().jobs.submit(JobKind::Repair, Subject::Damage(uid), input, repair_around);
+    }
+}
+
+/// Repairs the batches around the records with these indices. If the damage extends further, later reads report it.
+async fn repair_around((repairs, uid, indices): (Arc<Repairs>, SegmentUid, Vec<u64>)) -> JobResult {
+    let log = &repairs.log;
+    let _file = log.replicas().lock_file(uid).await;
+    for index in indices {
+        let Some(partition) = log.partitions().by_id(uid.partition_id) else { break };
+        let info = log.context().metadata.view(|state| state.segment(uid).cloned());
+        let Some((segment, info)) = partition.segment(uid).zip(info) else { break };
+        let Examined { damaged, .. } = examine(&repairs, &segment, &info, index).await?;
+        if let Err(error) = repair_ranges(log, &repairs.limits, &partition, &segment, &info, damaged).await {
+            if info.leader == log.context().config.node_id {
+                // If no replica has the records, they must become a gap, which only a sealed segment can have.
+                seal(&repairs, uid, &info).await;
+            }
+            return Err(format!("segment {uid} is corrupt: {error}").into());
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+/// Like [`Segment::examine`], but salvages the file once the device has failed to read it for [`LOST_AFTER`]. The wait
+/// outlasts a reset of the device, after which the records are readable again.
+async fn examine(repairs: &Repairs, segment: &Segment, info: &SegmentInfo, index: u64) -> Result<Examined, JobError> {
+    let uid = segment.spec().uid;
+    let examine = || {
+        let segment = segment.clone();
+        exec::spawn_blocking(move || segment.examine(index))
+    };
+    let examined = match examine().await? {
+        Err(error) if error.is_device_error() => {
+            let since = *repairs.state.lock().unreadable_since.entry(uid).or_insert_with(Instant::now);
+            if since.elapsed() >= LOST_AFTER / 2 {
+                // The copy would lack the records that are appended while it is made.
+                seal(repairs, uid, info).await;
+            }
+            if since.elapsed() < LOST_AFTER || !info.is_sealed() {
+                return Err(error.into());
+            }
+            let partition = repairs.log.partitions().name_of(uid);
+            tracing::error!(%partition, segment = %uid, "discarding the unreadable part of a replica");
+            let store = repairs.log.store().clone();
+            blocking(move || store.salvage(uid)).await?;
+            examine().await??
+        }
+        examined => examined?,
+    };
+    repairs.state.lock().unreadable_since.remove(&uid);
+    Ok(examined)
+}
+
+/// Asks the leader of an open segment to roll it over. If that fails, the next attempt asks again.
+async fn seal(repairs: &Repairs, uid: SegmentUid, info: &SegmentInfo) {
+    if !info.is_sealed() {
+        let handover = Handover { segment: SegmentAt { uid, epoch: info.epoch }, to: info.leader };
+        balancer::request(&repairs.log, [(info.leader, vec![handover])].collect_ordered()).await;
+    }
+}
