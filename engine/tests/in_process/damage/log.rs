@@ -108,6 +108,7 @@ impl Logs {
     fn start(dir: TempDir) -> Self {
         let config = Config {
             monitor_check_ms: 200,
+            remote_storage: Some(bucket_url(&dir)),
             remote_delete_delay_ms: 3_600_000,
             request_timeout_ms: 60_000,
             default_durability: Durability::PageCache,

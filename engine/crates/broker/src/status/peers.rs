@@ -177,7 +177,8 @@ mod tests {
         golden::check::<Response>(concat!(
             include_str!("golden/level2/responses.json"),
             include_str!("golden/level3/responses.json"),
-            include_str!("golden/level4/responses.json")
+            include_str!("golden/level4/responses.json"),
+            include_str!("golden/level5/responses.json")
         ));
     }
 

@@ -166,7 +166,7 @@ fn gaps_within_segments_never_overlap_and_are_recorded_only_where_they_can_be() 
     let evicted = |from, next| Command::RecordEvictedLoss { partition_id: id, offsets: Offset(from)..Offset(next) };
     let moved =
         Command::RecordGap { uid: SegmentUid { partition_id: id, number: 3 }, replicas: Vec::new(), records: 1..2 };
-    for stale in [gap(1, 1..2), gap(3, 9..10), gap(3, 2..2), gap(5, 0..1), moved, evicted(15, 21), evicted(5, 5)] {
+    for stale in [gap(1, 1..2), gap(3, 9..11), gap(3, 2..2), gap(5, 0..1), moved, evicted(15, 21), evicted(5, 5)] {
         assert!(!fixture.apply(&stale), "{stale:?}");
     }
     assert!([gap(3, 4..6), gap(3, 4..6), gap(3, 2..9), evicted(12, 20)].iter().all(|it| fixture.apply(it)));

@@ -23,6 +23,7 @@ fn commands() {
         include_str!("level3/offload_commands.json"),
         include_str!("level4/commands.json"),
         include_str!("level5/throttle_commands.json"),
+        include_str!("level5/partition_commands.json"),
     ));
 }
 
