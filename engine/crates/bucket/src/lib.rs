@@ -185,10 +185,17 @@ impl Folder {
         Err(BucketError::Invalid(reason))
     }
 
-    /// Returns true if the store accepts another object of this size.
-    pub async fn has_room_for(&self, bytes: usize) -> Result<bool, BucketError> {
-        let key = format!("{}-room", self.probe_key());
+    /// Returns true if the store accepts another object of this size for a partition.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it rejects an empty object too, because the size is then not the reason.
+    pub async fn has_room_for(&self, partition_id: PartitionId, bytes: usize) -> Result<bool, BucketError> {
+        let key = format!("{}-room-{}", self.probe_key(), partition_id.0);
         let has_room = self.objects().put(&key, vec![0; bytes].into()).await.is_ok();
+        if !has_room {
+            self.objects().put(&key, Bytes::new()).await?;
+        }
         self.objects().delete(&key).await.map(|()| has_room)
     }
 

@@ -112,10 +112,14 @@ fn unavailable_segment(log: &Log, partition: &Partition, offset: Offset) -> Opti
 /// Loads the producer state before records are deleted, if the last batch is idempotent and could still be retried.
 pub async fn load_before_deletion(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), BrokerError> {
     if ends_with_idempotent_batch(log, partition, partition.offsets().readable_end).await {
-        load(log, partition).await
-    } else {
-        Ok(())
+        load(log, partition).await?;
     }
+    // This is the last chance to read a skipped segment. A deletion does not wait for a stopped node, though.
+    let skipped = partition.producers().first_unread().filter(|_| partition.route() == Route::Here);
+    if skipped.is_some_and(|offset| unavailable_segment(log, partition, offset).is_none()) {
+        complete(log, partition).await?;
+    }
+    Ok(())
 }
 
 /// Returns the batches in the producer state, ordered by offset, of the producers that have written within `idle_max`.

@@ -5,7 +5,7 @@
 
 mod fetch;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use walrus_broker::Broker;
 use walrus_common::platform::{atomic_file, clock, exec};
 use walrus_config::{KeySource, OauthIssuer};
-use walrus_context::jobs::{BoxFuture, Job, JobError, JobKind, JobResult, Outcome, Pace, Subject};
+use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
 use walrus_security::token::KeySet;
 
 /// Interval between regular fetches. A key that the provider has withdrawn may still be accepted for this long.
@@ -108,7 +108,9 @@ async fn refresh((broker, index, state): (Arc<Broker>, usize, Arc<Mutex<IssuerSt
     // must not be able to cause an fsync with each one.
     if same.is_none_or(|saved| Duration::from_millis(fetched_at_ms.abs_diff(saved.fetched_at_ms)) >= REFRESH_INTERVAL) {
         let saved = Saved { origin: origin(settings), fetched_at_ms, document };
-        save(&path, &saved).await?;
+        // A task of its own, because the backoff after a full disk must not delay the next fetch.
+        let json = serde_json::to_vec(&saved).expect("JSON values serialize");
+        broker.context.jobs.submit(JobKind::SigningKeys, Subject::IssuerFile(index), (path, json), save);
         state.saved = Some(saved);
     }
     state.refreshed_at = Some(Instant::now());
@@ -127,9 +129,9 @@ async fn load(path: &Path) -> Option<Saved> {
     serde_json::from_slice(&fetch::read(path).await.ok()?).ok()
 }
 
-async fn save(path: &Path, saved: &Saved) -> Result<(), JobError> {
-    let json = serde_json::to_vec(saved).expect("JSON values serialize");
-    let target = path.to_owned();
+async fn save((path, json): (PathBuf, Vec<u8>)) -> JobResult {
+    let target = path.clone();
     let written = exec::spawn_blocking(move || atomic_file::replace_text(&target, json)).await?;
-    written.map_err(|error| format!("failed to save {} for the next start: {error}", path.display()).into())
+    written.map_err(|error| format!("failed to save {} for the next start: {error}", path.display()))?;
+    Ok(Outcome::Done)
 }

@@ -74,6 +74,8 @@ pub enum Subject {
     Group(PartitionId, String),
     /// The position of an `--oauth-issuer` in the settings.
     Issuer(usize),
+    /// The file with that issuer's keys.
+    IssuerFile(usize),
 }
 
 impl Subject {
@@ -81,7 +83,7 @@ impl Subject {
         match self {
             Subject::Partition(id) | Subject::Group(id, _) => Some(*id),
             Subject::Segment(uid) | Subject::Damage(uid) => Some(uid.partition_id),
-            Subject::Node | Subject::Issuer(_) => None,
+            Subject::Node | Subject::Issuer(_) | Subject::IssuerFile(_) => None,
         }
     }
 

@@ -4,7 +4,6 @@
 //! the file system read that block, and with `errors=remount-ro` the error would stop all partitions on the disk. Such
 //! a file is first replaced by a copy of its readable pages.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -23,21 +22,20 @@ use crate::balancer;
 
 /// Submits a task for each replica in which a read has failed since the last call.
 pub(super) fn submit_reported(repairs: &Arc<Repairs>) {
-    let mut reported = BTreeMap::<SegmentUid, Vec<u64>>::new();
     for (uid, index) in repairs.log.replicas().take_corruption() {
-        reported.entry(uid).or_default().push(index);
-    }
-    for (uid, indices) in reported {
-        let input = (Arc::clone(repairs), uid, indices);
+        repairs.state.lock().damaged.insert((uid, index));
+        let input = (Arc::clone(repairs), uid);
         repairs.log.context().jobs.submit(JobKind::Repair, Subject::Damage(uid), input, repair_around);
     }
 }
 
-/// Repairs the batches around the records with these indices. If the damage extends further, later reads report it.
-async fn repair_around((repairs, uid, indices): (Arc<Repairs>, SegmentUid, Vec<u64>)) -> JobResult {
+/// Repairs the batches around the reported records. If the damage extends further, later reads report it.
+async fn repair_around((repairs, uid): (Arc<Repairs>, SegmentUid)) -> JobResult {
     let log = &repairs.log;
     let _file = log.replicas().lock_file(uid).await;
-    for index in indices {
+    let reported: Vec<_> = repairs.state.lock().damaged.range((uid, 0)..=(uid, u64::MAX)).copied().collect();
+    let mut result = Ok(Outcome::Done);
+    for (_, index) in reported {
         let Some(partition) = log.partitions().by_id(uid.partition_id) else { break };
         let info = log.context().metadata.view(|state| state.segment(uid).cloned());
         let Some((segment, info)) = partition.segment(uid).zip(info) else { break };
@@ -47,10 +45,12 @@ async fn repair_around((repairs, uid, indices): (Arc<Repairs>, SegmentUid, Vec<u
                 // If no replica has the records, they must become a gap, which only a sealed segment can have.
                 seal(&repairs, uid, &info).await;
             }
-            return Err(format!("segment {uid} is corrupt: {error}").into());
+            result = Err(format!("segment {uid} is corrupt: {error}").into());
+        } else {
+            repairs.state.lock().damaged.remove(&(uid, index));
         }
     }
-    Ok(Outcome::Done)
+    result
 }
 
 /// Like [`Segment::examine`], but salvages the file once the device has failed to read it for [`LOST_AFTER`]. The wait

@@ -20,7 +20,7 @@ pub mod mover;
 mod pending;
 mod transfer;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -92,6 +92,8 @@ struct RepairState {
     /// key is the segment's number, not its uid, because compaction changes the uid. Each pass would otherwise restart
     /// the wait, and a node that is late in the order might never get its turn.
     lacking_since: HashMap<(PartitionId, u64), Instant>,
+    /// The indices of the records whose reads have failed, until they are repaired.
+    damaged: BTreeSet<(SegmentUid, u64)>,
     /// When the device first failed to read a replica that it has not read since.
     unreadable_since: HashMap<SegmentUid, Instant>,
     /// Number of entries at which the next pruning happens.
@@ -108,6 +110,7 @@ impl RepairState {
         self.verified.retain(exists);
         let is_listed = |id, number| state.partition_by_id(id).and_then(|it| it.segments.by_number(number)).is_some();
         self.lacking_since.retain(|(id, number), _| is_listed(*id, *number));
+        self.damaged.retain(|(uid, _)| exists(uid));
         self.unreadable_since.retain(|uid, _| exists(uid));
         let left = self.verified.len() + self.lacking_since.len();
         self.forget_at = (2 * left).max(FORGET_AT_MIN);

@@ -100,10 +100,14 @@ impl Cleaner {
     }
 
     /// Runs one pass, if one can start.
-    async fn compact((cleaner, partition, mut clock): (Arc<Self>, Arc<Partition>, WallClock)) -> JobResult {
+    async fn compact(
+        (cleaner, partition, mut clock, cleaned_end): (Arc<Self>, Arc<Partition>, WallClock, Option<Offset>),
+    ) -> JobResult {
         clock.observe(now_ms(), Instant::now());
         if !cleaner.is_due(&partition, Offset(u64::MAX), &clock) {
-            return Ok(if cleaner.is_needed(&partition, &clock) { Outcome::Postponed } else { Outcome::Done });
+            // A pass by another leader also ends this node's failure, because a busy partition always needs the next one.
+            let is_needed = cleaner.cleaned_end(&partition) == cleaned_end && cleaner.is_needed(&partition, &clock);
+            return Ok(if is_needed { Outcome::Postponed } else { Outcome::Done });
         }
         cleaner.counts.lock().is_running = true;
         let result = pass::run(&cleaner, &partition, &clock).await;
@@ -114,6 +118,10 @@ impl Cleaner {
         cleaner.counts.lock().passes += 1;
         // A pass that has filled its key map has left dirty records.
         Ok(Outcome::Progressed)
+    }
+
+    fn cleaned_end(&self, partition: &Partition) -> Option<Offset> {
+        self.log.context.metadata.view(|state| Some(state.partition_by_id(partition.id)?.compaction.cleaned_end))
     }
 
     /// Returns true if the partition needs a pass, whichever node leads it and whoever has its claim. Leadership can
@@ -187,7 +195,8 @@ impl Job for CompactionJob {
             clock.observe(now_ms(), Instant::now());
             for partition in due.into_iter().filter(|partition| cleaner.is_due(partition, Offset(u64::MAX), clock)) {
                 let subject = Subject::Partition(partition.id);
-                let input = (Arc::clone(cleaner), partition, clock.clone());
+                let cleaned_end = cleaner.cleaned_end(&partition);
+                let input = (Arc::clone(cleaner), partition, clock.clone(), cleaned_end);
                 jobs.submit(JobKind::Compaction, subject, input, Cleaner::compact);
             }
             Ok(Outcome::Done)

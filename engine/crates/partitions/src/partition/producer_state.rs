@@ -145,8 +145,23 @@ impl Producers {
     /// Returns true if the table matches the log up to the start of segment `next`.
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(crate) fn reaches(&self, next: Opened) -> bool {
+        self.ends_at(next) && self.unread.is_none()
+    }
+
+    /// Like [`Producers::reaches`], apart from the segments that the replay has skipped.
+    fn ends_at(&self, next: Opened) -> bool {
         let follows = self.current.is_some_and(|current| next.number == current + 1);
-        follows && next.base_offset >= self.end && !next.after_loss && self.unread.is_none()
+        follows && next.base_offset >= self.end && !next.after_loss
+    }
+
+    /// Forgets the producers of the skipped segments, and returns true if there are such segments. The other producers
+    /// stay: their batches may have been deleted since, and the next replay would not find them again.
+    fn forget_unread(&mut self) -> bool {
+        let Some(unread) = self.unread.take() else { return false };
+        self.by_id.retain(|&producer_id, producer| {
+            !unread.1.may_contain(&ProducerSequence { producer_id, epoch: producer.epoch, first: 0, last: 0 })
+        });
+        true
     }
 
     /// Records that the replay has skipped an unavailable segment with these `producers`, from `offset` on.
@@ -303,11 +318,11 @@ impl Producers {
 impl Partition {
     /// Prepares the producer table for reading the log, and returns the offset at which to continue. Clears the table
     /// and returns `None` if it ends before `recent` or a compacted segment, or if records that it covers were
-    /// truncated or lost.
+    /// truncated or lost. Also returns `None` if the last replay skipped a segment.
     pub(crate) fn resume_producers(&self, recent: Offset) -> Option<Offset> {
         let mut producers = self.producers();
         let chain = self.chain();
-        let next = (0..chain.segments.len()).map(|index| chain.opened_at(index)).find(|next| producers.reaches(*next));
+        let next = (0..chain.segments.len()).map(|index| chain.opened_at(index)).find(|next| producers.ends_at(*next));
         // Resume only at a segment that compaction has not rewritten. Otherwise it may have removed later batches of a
         // producer that the table knows, and the table would keep an outdated sequence number. Checking this segment is
         // enough: compaction works from the oldest segment on, so the later ones are unchanged too.
@@ -319,7 +334,7 @@ impl Partition {
             *producers = Producers::default();
         }
         producers.begin_reading();
-        offset
+        offset.filter(|_| !producers.forget_unread())
     }
 }
 
@@ -362,6 +377,18 @@ mod tests {
             Ok(BatchStatus::New),
             "an unknown producer may start at any sequence"
         );
+    }
+
+    #[test]
+    fn a_replay_of_skipped_segments_keeps_the_producers_whose_batches_were_deleted() {
+        let (later, skipped) = (sequence(0, 0, 9), ProducerSequence { producer_id: 8, ..sequence(0, 0, 9) });
+        let mut producers = Producers::default();
+        producers.record(skipped, Offset(0), 10, Instant::now());
+        producers.record_unread(Offset(10), &ProducerFilter::of([skipped]).unwrap());
+        producers.record(later, Offset(20), 10, Instant::now());
+        assert!(producers.forget_unread() && !producers.forget_unread());
+        producers.record_deletion();
+        assert_eq!((producers.count(), producers.classify(&later)), (1, Ok(BatchStatus::Duplicate(Offset(20)))));
     }
 
     #[test]

@@ -188,6 +188,10 @@ impl Pages {
         files.lent_batches.recall(uid, 0);
         let _suspended = files.loans.suspend(uid);
         files.replace(uid, |copy| {
+            // A copy that cannot fit would take the last free space from all other partitions, at every attempt.
+            disk.reserve(copy, 0, length).map_err(|error| {
+                io::Error::new(error.kind(), format!("a copy of its readable pages needs {length} free bytes: {error}"))
+            })?;
             let write = |position, bytes: &[u8]| disk.write(copy, position, &mut [IoSlice::new(bytes)], false);
             read_pieces(&file, disk, Duration::MAX, |position, piece| match piece {
                 Some(piece) => write(position, piece),

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::PartitionId;
+use walrus_common::types::{Offset, PartitionId};
 use walrus_common::wall_clock::WallClock;
 use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
 use walrus_partitions::Log;
@@ -91,7 +91,13 @@ impl Job for OffloadJob {
                 return Ok(Outcome::Postponed);
             }
             for id in due {
-                let input = (Arc::clone(log), Arc::clone(limits), id, clock.clone());
+                let input = Task {
+                    log: Arc::clone(log),
+                    limits: Arc::clone(limits),
+                    id,
+                    clock: clock.clone(),
+                    end: offloaded_end(log, id),
+                };
                 log.context().jobs.submit(JobKind::Offload, Subject::Partition(id), input, offload);
             }
             Ok(Outcome::Done)
@@ -99,8 +105,22 @@ impl Job for OffloadJob {
     }
 }
 
+#[derive(Clone)]
+struct Task {
+    log: Arc<Log>,
+    limits: Arc<TransferLimits>,
+    id: PartitionId,
+    clock: WallClock,
+    /// The offloaded end when the task was submitted.
+    end: Option<Offset>,
+}
+
+fn offloaded_end(log: &Log, id: PartitionId) -> Option<Offset> {
+    log.context().metadata.view(|state| Some(state.partition_by_id(id)?.offloaded.as_ref()?.end))
+}
+
 /// Runs one pass over a partition, or the repair that was requested for it.
-async fn offload((log, limits, id, mut clock): (Arc<Log>, Arc<TransferLimits>, PartitionId, WallClock)) -> JobResult {
+async fn offload(Task { log, limits, id, mut clock, end }: Task) -> JobResult {
     let storage = log.remote_storage().expect("only a node with a bucket submits passes");
     let damaged = storage.repair_of(id);
     let Some(partition) = log.partitions().by_id(id) else {
@@ -111,6 +131,8 @@ async fn offload((log, limits, id, mut clock): (Arc<Log>, Arc<TransferLimits>, P
     let transfers = Transfers { log: &log, storage, limits: &limits };
     match damaged {
         None if !pass::is_needed(&log, &partition, &clock) => Ok(Outcome::Done),
+        // Another leader has succeeded. A busy partition always needs a pass, so the failure would never end.
+        None if partition.led_segment().is_none() && offloaded_end(&log, id) > end => Ok(Outcome::Done),
         // The bucket has become unusable since the round. Each remaining pass would wait for its own timeouts.
         _ if storage.status().problem.is_some() => Ok(Outcome::Postponed),
         Some(damaged) => Ok(pass::repair(&transfers, &partition, &clock, &damaged).await?),

@@ -237,7 +237,7 @@ async fn expired_if_full(
     let has_expired = |it: &Offloaded| it.oldest.is_some_and(|oldest| oldest.end <= observed.log_start_offset);
     let Some(offloaded) = current.filter(|it| current == observed.manifest && has_expired(it)) else { return Ok(None) };
     let manifest = storage.read_manifest(id, &offloaded).await?;
-    let is_full = !storage.folder().has_room_for(manifest.encode().0.len()).await?;
+    let is_full = !storage.folder().has_room_for(id, manifest.encode().0.len()).await?;
     let expired = manifest.segments.iter().filter(|it| is_full && it.offsets().end <= observed.log_start_offset);
     Ok(Some(expired.map(SegmentObject::name).collect()))
 }
