@@ -132,6 +132,8 @@ pub enum Usage {
     Compressed(Codec),
     /// Records are so rare in each partition of a keyed topic that producers neither linger nor compress.
     Sparse,
+    /// Each producer commits an offset after each acknowledgement, and waits for the response.
+    OffsetCommits,
     /// The workers of a share group drain the only topic.
     Queue(Queue),
 }

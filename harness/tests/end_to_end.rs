@@ -195,16 +195,16 @@ fn every_queue_is_measured_and_verified() {
 }
 
 #[test]
-fn a_slow_fsync_delays_every_poll_of_a_queue() {
+fn a_slow_fsync_delays_transactions_and_offset_commits_are_verified_with_it() {
     let dir = scratch();
     if let Err(error) = walrus_drivers::slow_fsync::check(dir.path()) {
         // The test framework captures `println!`, and CI has to see this line.
         return writeln!(std::io::stderr(), "SKIPPED: failed to delay fsyncs: {error}").unwrap();
     }
-    let summary = verified_rows("queue-slow-fsync", 4);
+    let summary = verified_rows("transactions-slow-fsync", 2);
     assert!(flag_values(&summary, "fsync_delay_ms").iter().all(|ms| *ms >= 4.0), "{summary}");
-    let single = column(&summary, "run_id").iter().position(|id| id.contains("w1-poll1.")).unwrap();
-    assert!(column(&summary, "records_per_s")[single].parse::<f64>().unwrap() < 250.0, "{summary}");
+    assert!(column(&summary, "p50_us").iter().all(|us| us.parse::<f64>().unwrap() >= 4000.0), "{summary}");
+    verified_rows("offsets-slow-fsync", 1);
 }
 
 #[test]

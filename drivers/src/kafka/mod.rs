@@ -5,7 +5,7 @@
 //! broker.rs    the broker processes                     session.rs   topics and clients
 //! producer.rs  produce and delivery reports             consumer.rs  reading back
 //! java.rs      the same broker with the Java client
-//! transactions.rs  transactional producers
+//! transactions.rs  transactional producers            offsets.rs   a commit after each record
 //! light/       a minimal client, for rows in which librdkafka would be the limit
 //! unpace.rs    the same congestion control as Walrus
 //! tls.rs       the same certificates, cipher and login for both brokers
@@ -21,6 +21,7 @@ mod consumer;
 mod java;
 mod libs;
 mod light;
+mod offsets;
 mod on_walrus;
 mod producer;
 mod session;

@@ -16,6 +16,7 @@ use rdkafka::types::RDKafkaType;
 
 use super::consumer::{KafkaConsumer, KafkaGroupMember, watermarks};
 use super::light::{self, LightConsumer, LightProducer, ShareConsumer, ShareFetch};
+use super::offsets::CommittingProducer;
 use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
 use super::transactions::TransactionalProducer;
@@ -198,7 +199,7 @@ impl KafkaSession {
                 config.set("compression.type", codec.name());
                 config
             }
-            Usage::Sparse => self.config(&SPARSE_PRODUCER),
+            Usage::Sparse | Usage::OffsetCommits => self.config(&SPARSE_PRODUCER),
             _ if self.partitions > 1 => self.config(&KEYED_PRODUCER),
             _ => self.settings.producer(&self.endpoint),
         };
@@ -264,7 +265,18 @@ impl Session for KafkaSession {
         if let Usage::Transactions { ids } = self.usage {
             return Ok(Box::new(self.transactional_producer(id, ids)?));
         }
-        Ok(Box::new(self.kafka_producer(self.instance(id)?, id)))
+        let producer = self.kafka_producer(self.instance(id)?, id);
+        if self.usage == Usage::OffsetCommits {
+            let group = format!("{}-{id}", self.topics[0]);
+            let config =
+                self.config(&[("group.id", &group), ("enable.auto.commit", "false"), ("socket.nagle.disable", "true")]);
+            return Ok(Box::new(CommittingProducer::new(
+                producer,
+                &config,
+                &self.topics[id as usize % self.topics.len()],
+            )?));
+        }
+        Ok(Box::new(producer))
     }
 
     fn start_compaction(&self) -> Result<(), DriverError> {

@@ -174,6 +174,7 @@ impl Plan {
     /// Returns the load to apply to `row` in `case`.
     pub fn load(&self, case: &Case, row: &RowName) -> Load {
         let profile = &self.profile;
+        let warmup_s = profile.open_warmup_s + case.first_lap_s();
         let (seconds, payload_bytes) = match case.kind {
             // A cluster on one machine writes every byte once per replica.
             Kind::Burst => (profile.closed_s_max, Some(self.burst_bytes / u64::from(case.nodes.min(REPLICAS_MAX)))),
@@ -184,8 +185,8 @@ impl Plan {
             Kind::Sustained if row.system != "raw" => (profile.sustained_s, None),
             Kind::Sustained | Kind::Saturation => (profile.sustained_s / 3.0, None),
             Kind::Timed => (profile.timed_s, payload_budget_bytes(profile.timed_s, row)),
-            Kind::Tail => (profile.open_warmup_s + profile.open_s, None),
-            Kind::Backlog => (profile.open_warmup_s + profile.sustained_s, None),
+            Kind::Tail => (warmup_s + profile.open_s, None),
+            Kind::Backlog => (warmup_s + profile.sustained_s, None),
             Kind::Failover => (FAILOVER_S, None),
             // The first transactions also open the partitions, so a longer round dilutes that cost.
             Kind::Transactions => (2.0 * profile.timed_s, None),
@@ -198,7 +199,7 @@ impl Plan {
             payload_bytes,
             is_burst: case.kind == Kind::Burst,
             rate_per_s: case.rate_per_s,
-            warmup_s: if case.rate_per_s.is_some() { profile.open_warmup_s } else { 0.0 },
+            warmup_s: if case.rate_per_s.is_some() { warmup_s } else { 0.0 },
             tail: matches!(case.kind, Kind::Tail | Kind::Backlog),
             groups: case.groups,
             has_ramp: case.retention_bytes.is_some(),

@@ -22,6 +22,7 @@
 //! zstd = true               # compressed values that resemble JSON; compaction only (default: false)
 //! codecs = ["gzip"]         # compressed batches of values that resemble JSON (default: none)
 //! queues = [{ workers = 1, poll_records = 500, records = 1000 }]  # queue only
+//! offset_commits = true     # a commit after each record; needs in_flight = ["1"] (default: false)
 //! sparse = true             # partitions without lz4, linger or retention (default: false)
 //! ```
 
@@ -34,7 +35,7 @@ use walrus_worker::load::OPEN_LOOP_BYTES_MAX;
 use walrus_worker::record::{COMPRESSION_RATIO, JSON_COMPRESSION_RATIO_MAX, RecordBytes};
 
 /// The built-in workloads.
-const TEXTS: [(&str, &str); 22] = [
+const TEXTS: [(&str, &str); 24] = [
     ("writes-burst", include_str!("../../workloads/writes-burst.toml")),
     ("sustained", include_str!("../../workloads/sustained.toml")),
     ("writes-synced", include_str!("../../workloads/writes-synced.toml")),
@@ -57,6 +58,8 @@ const TEXTS: [(&str, &str); 22] = [
     ("codecs", include_str!("../../workloads/codecs.toml")),
     ("queue", include_str!("../../workloads/queue.toml")),
     ("queue-slow-fsync", include_str!("../../workloads/queue-slow-fsync.toml")),
+    ("offsets-slow-fsync", include_str!("../../workloads/offsets-slow-fsync.toml")),
+    ("trickle-slow-fsync", include_str!("../../workloads/trickle-slow-fsync.toml")),
 ];
 
 /// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
@@ -241,6 +244,13 @@ impl Case {
         Some((self.retention_bytes? as f64 / (self.stored_record_bytes() + framing_bytes)) as u64)
     }
 
+    /// Returns the seconds in which a trickle reaches every partition once, or 0 for any other case. That time is not
+    /// measured, because a partition is quiet only after its first record.
+    pub fn first_lap_s(&self) -> f64 {
+        let rate = self.rate_per_s.filter(|_| self.usage == Usage::Sparse && self.producers == 1);
+        rate.map_or(0.0, |rate| f64::from(self.topics * self.partitions) / rate)
+    }
+
     /// Returns a short key that is unique within the workload. It is part of the run id.
     pub fn key(&self) -> String {
         let kind = match (self.kind, self.usage) {
@@ -353,6 +363,8 @@ struct Cases {
     #[serde(default)]
     sparse: bool,
     #[serde(default)]
+    offset_commits: bool,
+    #[serde(default)]
     queues: Vec<Queue>,
 }
 
@@ -385,6 +397,7 @@ impl Cases {
             Kind::Transactions => vec![Usage::Transactions { ids: self.transactional_ids }],
             Kind::Compaction => vec![Usage::Compaction { records: 0, has_zstd: self.zstd }],
             Kind::Queue => self.queues.iter().copied().map(Usage::Queue).collect(),
+            _ if self.offset_commits => vec![Usage::OffsetCommits],
             _ if self.sparse => vec![Usage::Sparse],
             _ if self.codecs.is_empty() => vec![Usage::Plain],
             _ => self.codecs.iter().copied().map(Usage::Compressed).collect(),

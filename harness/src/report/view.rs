@@ -214,7 +214,6 @@ pub fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> Vec<&'static str> {
         (measure == Measure::MemoryMb, "Kafka's Java heap is a setting"),
         (measure == Measure::AddedMemoryMb, "Kafka reserves 128 MiB for it at startup"),
         (case.is_transactional() && !measure.is_size(), "only Walrus fsyncs each commit"),
-        (case.queue.is_some() && !measure.is_size(), "only Walrus fsyncs each poll"),
         (
             measure == Measure::CommitsPerS && case.phase.is_empty(),
             "librdkafka backs off 20 ms while Kafka writes markers",

@@ -67,6 +67,8 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
         }
         "transactions-slow-fsync" => ("Transactions with a slow fsync", SLOW_FSYNC),
         "queue-slow-fsync" => ("Queue with a slow fsync", SLOW_FSYNC),
+        "offsets-slow-fsync" => ("Offset commits with a slow fsync", SLOW_FSYNC),
+        "trickle-slow-fsync" => ("Trickle with a slow fsync", SLOW_FSYNC),
         "compaction" => ("Compaction", "One partition, in which each key of 16 bytes was written about ten times."),
         "quiet-partitions" => ("Quiet partitions", "Two consumers follow 1,000 partitions that rarely get a record."),
         "codecs" => ("Compressed writes", "JSON events in batches of 64 KiB. MB are counted before compression."),

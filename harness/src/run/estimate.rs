@@ -113,6 +113,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let full_speed = match case.kind {
         Kind::Sustained => DEVICE_BYTES_PER_S / replicas,
         Kind::Transactions => TRANSACTIONS_BYTES_PER_S,
+        _ if case.usage == Usage::OffsetCommits => TRANSACTIONS_BYTES_PER_S,
         _ if matches!(case.usage, Usage::Compressed(_)) => KEYED_BYTES_PER_S,
         _ if case.groups > 0 => KEYED_BYTES_PER_S / replicas / f64::from(case.groups).sqrt(),
         _ => case.batch_bytes.map_or(model.bytes_per_s, |bytes| f64::from(bytes) * BATCHES_PER_S),

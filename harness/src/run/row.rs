@@ -187,7 +187,10 @@ pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verificat
     let is_transactional = row.workload.starts_with("transactions");
     let is_idempotent = row.workload.starts_with("typical")
         || is_transactional
-        || matches!(row.workload.as_str(), "compaction" | "quiet-partitions")
+        || matches!(
+            row.workload.as_str(),
+            "compaction" | "quiet-partitions" | "trickle-slow-fsync" | "offsets-slow-fsync"
+        )
         || row.variant.split('-').any(|word| matches!(word, "light" | "idempotent"));
     let verdict = match (verification.duplicates, verification.unacked_stored) {
         (count @ 1.., _) if is_idempotent => Err(format!("{count} records of idempotent producers were stored twice")),

@@ -85,8 +85,13 @@ impl WarmUp {
 
     /// Returns the row's own load, shortened to one round and without faults. A compaction is rehearsed in full.
     pub fn own_load(self, system: &dyn System, setup: &Setup, task: &Task) -> Result<Part, RunError> {
-        let windows = if matches!(setup.usage, Usage::Sparse | Usage::Queue(_)) { LONG_WINDOWS } else { 1.0 };
-        let load = Load { seconds: Some(windows * self.window_s), ..task.load.clone() };
+        let windows = if matches!(setup.usage, Usage::Sparse | Usage::OffsetCommits | Usage::Queue(_)) {
+            LONG_WINDOWS
+        } else {
+            1.0
+        };
+        let warmup_s = task.load.warmup_s - task.case.first_lap_s();
+        let load = Load { seconds: Some(windows * self.window_s), warmup_s, ..task.load.clone() };
         let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
         if let Some(bytes) = task.case.compacted_stored_bytes() {
             (part.spec.job, part.compacted_bytes) = (Job::Load(task.load.clone()), Some(bytes));
