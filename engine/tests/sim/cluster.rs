@@ -88,6 +88,7 @@ impl Host {
             stopping: Notify::new(),
             up: Cell::new(false),
             failed_to_start: Cell::new(false),
+            has_lost_power: Cell::default(),
             failed: Cell::new(false),
         })
     }
@@ -220,6 +221,10 @@ impl Host {
         self.stopping.notify_one();
     }
 
+    pub fn has_lost_power(&self) -> bool {
+        self.has_lost_power.get()
+    }
+
     /// Crashes the process or the machine immediately.
     pub fn crash(&self, sim: &mut Sim<'_>, loss: Loss) {
         trace::note(
@@ -236,6 +241,7 @@ impl Host {
             Loss::Disk => "disk",
         };
         steps::node(self.id, Step::Crash { loss: lost });
+        self.has_lost_power.set(self.has_lost_power() || loss == Loss::Power);
         self.up.set(false);
         self.failed_to_start.set(false);
         self.failed.set(false);

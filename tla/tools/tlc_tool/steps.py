@@ -132,6 +132,8 @@ def add_step(trace, event):
         # The specification omits recoveries and repairs after the seal.
         if step in ("fence", "copied"):
             trace.ignored.add(node)
+    elif step == "deferred":
+        trace.over = True       # DeferredFsync.tla specifies the rest
     elif step == "failed" or (step == "fence" and event["length"] is None and not is_wiped(trace, node)):
         trace.over = True       # a disk that fails
     elif step == "fence" and not event["exact"] and is_suspect_from_the_start(trace, node):

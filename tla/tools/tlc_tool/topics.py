@@ -115,7 +115,7 @@ def add_node_event(topic, event, machines, clean):
 
 def add_step(topic, event, runs):
     step, node, seg = event["step"], event["node"], event["segment"]
-    if step == "lost":
+    if step in ("lost", "deferred"):
         topic.over = True
     elif step == "open":
         topic.newest = seg

@@ -345,6 +345,7 @@ pub async fn delete_records(broker: &Broker, name: &str, upto: Option<Offset>) -
         return Err(BrokerError::out_of_range(log_start_offset, high_watermark));
     }
     producer_replay::load_before_deletion(&broker.log, &partition).await?;
+    walrus_partitions::deferred_fsync::before_deletion(&broker.log, partition.id).await?;
     tracing::info!(partition = name, before_offset = upto.0, "deleting records at a client's request");
     propose_and_apply(broker, Command::DeleteRecords { partition_id: partition.id, upto }).await?;
     Ok(log_start_offset.max(upto))

@@ -43,6 +43,8 @@ impl Level {
     pub const JOB_REPORTS: Level = Level(5);
     /// A gap may end a segment without shortening it, and the metadata lists the transactions that a gap has aborted.
     pub const TRANSACTIONS_AT_GAPS: Level = Level(5);
+    /// A follower may be told to defer a batch's fsync, and be asked for that fsync later.
+    pub const DEFERRED_FSYNC: Level = Level(5);
     /// A seal lists the producers of a segment that has few replicas.
     pub const SEGMENT_PRODUCERS: Level = Level(5);
 }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, PartitionId};
 use walrus_common::wall_clock::WallClock;
+use walrus_context::error::BrokerError;
 use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
 use walrus_metadata::state::seal_times::SealTimes;
 use walrus_metadata::state::segment_spec::record_bytes;
@@ -15,7 +16,7 @@ use walrus_metadata::state::{Command, PartitionInfo, Phase, TopicConfig, TopicIn
 use walrus_partitions::partition::Partition;
 use walrus_partitions::partition::activity::Watcher;
 use walrus_partitions::schedule::Schedule;
-use walrus_partitions::{Log, rollover};
+use walrus_partitions::{Log, deferred_fsync, rollover};
 use walrus_store::Segment;
 
 use super::early_rollovers;
@@ -103,13 +104,20 @@ async fn retain((log, partition, mut clock): (Arc<Log>, Arc<Partition>, Option<W
     clock.iter_mut().for_each(|clock| clock.observe(now_ms(), Instant::now()));
     let Some(Plan { trim, roll_over }) = plan(&log, &partition, clock.as_ref()) else { return Ok(Outcome::Done) };
     if let Some(trim) = trim {
-        // The reconciler deletes the files once the trim is applied.
-        log.context().metadata.propose(trim).await?;
+        propose_trim(&log, partition.id, trim).await?;
     }
     if let Some(open) = roll_over {
         rollover::start(&log, &partition, &open, None);
     }
     Ok(Outcome::Done)
+}
+
+/// Proposes to delete expired segments. The reconciler deletes their files once that is applied.
+pub(crate) async fn propose_trim(log: &Arc<Log>, id: PartitionId, trim: Command) -> Result<(), BrokerError> {
+    // Go on after a failure. Freeing space must not depend on the offsets topic, which a full disk may have stopped.
+    let _ = deferred_fsync::before_deletion(log, id).await;
+    log.context().metadata.propose(trim).await?;
+    Ok(())
 }
 
 /// What retention does to a partition.

@@ -23,6 +23,7 @@ pub mod bucket_cache;
 pub mod claim;
 pub mod compaction;
 pub mod cursors;
+pub mod deferred_fsync;
 pub mod disk_full;
 pub mod ends;
 pub mod failures;
@@ -111,6 +112,7 @@ pub struct Log {
     fetch_throttle: Throttle,
     rollovers: Histogram,
     failures: Failures,
+    commit_barrier: deferred_fsync::Barrier,
     transactions: Transactions,
 }
 
@@ -143,6 +145,7 @@ impl Log {
             fetch_throttle: Throttle::default(),
             rollovers: Histogram::default(),
             failures: Failures::default(),
+            commit_barrier: deferred_fsync::Barrier::default(),
             context,
         }
     }

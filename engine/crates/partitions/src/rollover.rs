@@ -153,7 +153,7 @@ pub fn record_end(log: &Log, chain: &mut Chain) {
 /// Drains the segment, freezes the cursors and returns the seal to propose. Fails if only a recovery can determine the
 /// segment's end.
 #[cfg_attr(feature = "testing", visibility::make(pub))]
-async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Closing, SegmentAt> {
+async fn close(log: &Arc<Log>, partition: &Partition, segment: &Segment) -> Result<Closing, SegmentAt> {
     let led = log.led.get(segment.spec().uid);
     // Hand over leadership after a stall, because the same disk would probably stall the next segment too.
     let is_stuck = led
@@ -162,6 +162,9 @@ async fn close(log: &Log, partition: &Partition, segment: &Segment) -> Result<Cl
     segment.close();
     let at = SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch };
     let count = drain(log, segment).await.ok_or(at)?;
+    if segment.ends_deferred() && !crate::deferred_fsync::before_seal(log, at.uid, count).await {
+        return Err(at);
+    }
     #[cfg(feature = "sim")]
     segment.trace_step(walrus_common::sim::steps::Step::Close { count });
     // Stop the cursors before collecting their positions. A record that was delivered after the collection would be

@@ -71,14 +71,17 @@ pub fn run(plan: &Plan) -> Option<Report> {
     let idle = write_a_little(&cluster);
     let idle_since = Instant::now();
     let busy = Load::start(&cluster, BUSY);
-    let transactional =
-        TransactionalLoad::start(&cluster, &TRANSACTIONAL, &TRANSACTIONAL[1..]).with_share_group("workers");
+    let transactional = TransactionalLoad::start(&cluster, &TRANSACTIONAL, &TRANSACTIONAL[1..])
+        .with_share_group("workers")
+        .allowing_redeliveries(plan.durability == Durability::PageCache);
     transactional.wait_committed(1);
     transactional.wait_accepted(1);
     let others = (!more_topics.is_empty()).then(|| Load::put_to_each(cluster.addresses(), more_topics));
     let flushed_often = plan.durability == Durability::PageCache && plan.flush_interval_ms < SHORT_FSYNC_INTERVAL_MS;
     if flushed_often {
-        std::thread::sleep(SURELY_FLUSHED.saturating_sub(idle_since.elapsed()));
+        // A replica gets its clean marker after twelve idle intervals.
+        let marked_after = SURELY_FLUSHED + Duration::from_millis(12 * plan.flush_interval_ms);
+        std::thread::sleep(marked_after.saturating_sub(idle_since.elapsed()));
     }
     for cut in &plan.cuts {
         wait_for(&mut cluster, cut.moment, &busy);

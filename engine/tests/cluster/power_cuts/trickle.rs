@@ -50,8 +50,8 @@ pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
             let has_journal = |id: &u64, name: &str| cluster.node(*id).data_dir().join(name).exists();
             ids.iter().all(|id| has_journal(id, "writeback-0") || has_journal(id, "writeback-1"))
         });
-        // A clean marker follows within three flush intervals.
-        let end = Instant::now() + 3 * FLUSH_INTERVAL + SURELY_FLUSHED + Duration::from_millis(rng.below(2_000));
+        // A clean marker follows within fourteen flush intervals.
+        let end = Instant::now() + 14 * FLUSH_INTERVAL + SURELY_FLUSHED + Duration::from_millis(rng.below(2_000));
         while Instant::now() < end {
             sweep(&cluster, &mut partitions[IDLE_PARTITIONS..], &mut number);
         }

@@ -20,6 +20,7 @@ pub struct TransactionalLoad {
     threads: Vec<JoinHandle<()>>,
     queue: Option<Arc<Queue<Blocking>>>,
     workers: Vec<JoinHandle<()>>,
+    allows_redeliveries: bool,
 }
 
 impl TransactionalLoad {
@@ -41,7 +42,13 @@ impl TransactionalLoad {
             std::thread::spawn(move || block_on(clients.run(role)))
         };
         let threads = clients.roles().into_iter().map(spawn).collect();
-        TransactionalLoad { clients, stop, threads, queue: None, workers: Vec::new() }
+        TransactionalLoad { clients, stop, threads, queue: None, workers: Vec::new(), allows_redeliveries: false }
+    }
+
+    /// Declares whether power failures may take locks and acknowledgements back, as they can for page-cache topics.
+    pub fn allowing_redeliveries(mut self, is_allowed: bool) -> Self {
+        self.allows_redeliveries = is_allowed;
+        self
     }
 
     /// Adds a share group that consumes all partitions from their start.
@@ -103,7 +110,10 @@ impl TransactionalLoad {
         let mut violations: Vec<_> = checker::transactions::check(&history).iter().map(ToString::to_string).collect();
         if let Some(queue) = &self.queue {
             println!("{}", queue.history().summary());
-            violations.extend(checker::queue::check(&queue.history(), &history).iter().map(ToString::to_string));
+            let mut found = checker::queue::check(&queue.history(), &history);
+            let allowed = found.extract_if(.., |it| self.allows_redeliveries && it.redelivered().is_some());
+            println!("{} redeliveries after power failures", allowed.count());
+            violations.extend(found.iter().map(ToString::to_string));
         }
         violations
     }

@@ -168,7 +168,11 @@ fn an_event_is_not_stored_behind_changes_that_its_state_lacks() {
     });
     let (_entered, mut replayed) = (fixture.node.runtime.enter(), paused.replayed.lock());
     let stale = vec![("0".to_owned(), "stale".to_owned())];
-    assert!(paused.append(replayed.as_mut().expect("is replayed"), stale, Instant::now()).is_err());
+    assert!(
+        paused
+            .append(replayed.as_mut().expect("is replayed"), stale, Instant::now(), walrus_store::Fsync::Required)
+            .is_err()
+    );
     assert_eq!(fixture.partition.led_segment().expect("is open").next_index(), 0);
 }
 

@@ -43,6 +43,8 @@ pub struct Group {
     /// Each commit stores its own index as the offset, and is sent only once.
     commits: RefCell<Vec<Commit>>,
     violations: RefCell<Vec<String>>,
+    /// The reads of an offset that a later commit had advanced, each with the position of its topic in the run.
+    setbacks: RefCell<Vec<(usize, String)>>,
     /// Tells the members to exit.
     is_done: Cell<bool>,
 }
@@ -74,7 +76,15 @@ impl Group {
         let partitions =
             last_partitions.flat_map(|(topic, last)| (0..=last as i32).map(move |index| (topic.to_owned(), index)));
         let (owners, commits, violations, is_done) = Default::default();
-        Group { protocol, partitions: partitions.collect(), owners, commits, violations, is_done }
+        Group {
+            protocol,
+            partitions: partitions.collect(),
+            owners,
+            commits,
+            violations,
+            setbacks: RefCell::default(),
+            is_done,
+        }
     }
 
     /// Starts the members. Once the load has stopped they stay in the group, until [`Group::finish`].
@@ -108,8 +118,11 @@ impl Group {
 
     /// Returns the violations so far. They count only if clock drift is within bounds, because a deposed coordinator
     /// may otherwise go on answering.
-    pub fn violations(&self) -> Vec<String> {
-        self.violations.borrow().clone()
+    ///
+    /// `may_repeat` says whether a power failure can have taken commits for a topic back.
+    pub fn violations(&self, may_repeat: impl Fn(usize) -> bool) -> Vec<String> {
+        let setbacks = self.setbacks.borrow().clone().into_iter().filter(|(topic, _)| !may_repeat(*topic));
+        setbacks.map(|(_, text)| text).chain(self.violations.borrow().clone()).collect()
     }
 
     /// Returns the number of acknowledged commits.
@@ -148,7 +161,12 @@ impl Group {
             }),
             Err(_) => last.is_none(),
         };
-        if !is_valid {
+        let found = usize::try_from(offset).ok().and_then(|index| commits.get(index)).filter(covers);
+        if !is_valid && found.is_some_and(|found| found.outcome != Outcome::Fenced) {
+            let topic = self.partitions[1..=usize::from(partition)].iter().filter(|(_, index)| *index == 0).count();
+            let text = format!("{:?} group: partition {partition} has returned to the offset {offset}", self.protocol);
+            self.setbacks.borrow_mut().push((topic, text));
+        } else if !is_valid {
             self.report(&format!("partition {partition} has the offset {offset}, which was fenced or overwritten"));
         }
     }

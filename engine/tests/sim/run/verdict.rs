@@ -16,8 +16,10 @@ impl Run {
     }
 
     pub(super) fn verdict(self, shows_history: bool) -> Result<String, Vec<String>> {
+        let has_lost_power = self.hosts.iter().any(|host| host.has_lost_power());
+        let may_repeat = |topic: usize| has_lost_power && self.shared.topics[topic].durability == Durability::PageCache;
         let groups = self.groups.iter().filter(|_| self.plan.clocks_in_bounds);
-        let mut broken: Vec<String> = groups.flat_map(|group| group.violations()).collect();
+        let mut broken: Vec<String> = groups.flat_map(|group| group.violations(may_repeat)).collect();
         for topic in self.shared.topics.iter().filter(|topic| topic.has_retention) {
             topic.history.borrow_mut().final_state.lost = replicas::gaps(topic.id.get());
         }
@@ -34,7 +36,9 @@ impl Run {
                 broken.extend(latecomers.violations(&history).iter().map(|it| format!("latecomers: {it}")));
             }
             if let Some(queue) = &self.queue {
-                broken.extend(checker::queue::check(&queue.history(), &history).iter().map(ToString::to_string));
+                let mut violations = checker::queue::check(&queue.history(), &history);
+                violations.retain(|it| !it.redelivered().is_some_and(|place| may_repeat(place.partition)));
+                broken.extend(violations.iter().map(ToString::to_string));
                 if shows_history {
                     queue.history().lines().for_each(|line| println!("{line}"));
                 }

@@ -20,6 +20,8 @@ use crate::types::{Epoch, NodeId, PartitionId, SegmentUid};
 pub enum Step<'a> {
     /// The node's process starts.
     Start,
+    /// A replica of a synced segment writes a batch without an fsync.
+    Deferred,
     /// The node crashes.
     Crash {
         /// What is lost: `process`, `power` or `disk`.

@@ -17,7 +17,7 @@ use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{AppendRules, SegmentAt};
 use walrus_security::acl::ResourceType;
-use walrus_store::{Appended, Role, Segment, SplitPolicy, StoreError};
+use walrus_store::{Appended, Fsync, Role, Segment, SplitPolicy, StoreError};
 
 pub use self::blocked::{BackPressure, Blocked, NotReady};
 use super::Log;
@@ -151,6 +151,7 @@ struct Target {
     rules: AppendRules,
     /// The `min.insync.replicas` that applies to the append, or 0.
     min_replicas: u32,
+    fsync: Fsync,
 }
 
 impl Target {
@@ -187,12 +188,18 @@ impl Log {
         partition: &Arc<Partition>,
         number: u64,
         batch: RecordBatch<'_>,
+        fsync: Fsync,
     ) -> Result<Accepted, Blocked> {
         let target = open_segment(self, partition, true)?;
         if target.segment.spec().uid.number != number {
             return Err(Blocked::NotReady(NotReady::OtherSegment));
         }
-        append_to(self, partition, target, Payload::Batch { batch, options: BatchOptions::INTERNAL })
+        append_to(
+            self,
+            partition,
+            Target { fsync, ..target },
+            Payload::Batch { batch, options: BatchOptions::INTERNAL },
+        )
     }
 
     /// Appends a batch without a producer id that another node has received with `acks=0`, but only if `at` is still
@@ -337,7 +344,7 @@ fn open_segment(log: &Arc<Log>, partition: &Arc<Partition>, acks_all: bool) -> R
     let min_replicas = rules.min_replicas.filter(|_| acks_all).unwrap_or(0);
     rules::check_available(log, &segment, replicas, min_replicas)
         .inspect_err(|rejection| log.failed_for_some_writers(partition, rejection))?;
-    Ok(Target { segment, base_offset, rules, min_replicas })
+    Ok(Target { segment, base_offset, rules, min_replicas, fsync: Fsync::Required })
 }
 
 fn append_to(
@@ -387,7 +394,7 @@ fn append_to(
             } else {
                 batch.with_max_time(&mut copy)
             };
-            segment.try_append_batch(batch, *base_offset)
+            segment.try_append_batch_with(batch, *base_offset, target.fsync)
         }
     };
     let appended = after_append(log, partition, segment, appended)?;

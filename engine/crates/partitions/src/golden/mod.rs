@@ -16,7 +16,8 @@ fn calls() {
         include_str!("level3/lag_calls.json"),
         include_str!("level3/brief_report.json"),
         include_str!("level4/next_intact.json"),
-        include_str!("level5/throttled_read.json")
+        include_str!("level5/throttled_read.json"),
+        include_str!("level5/fsync_deferred.json")
     ));
 }
 
@@ -29,7 +30,8 @@ fn call_replies() {
         include_str!("level3/index_limits.json"),
         include_str!("level4/holes.json"),
         include_str!("level4/next_intact_replies.json"),
-        include_str!("level5/throttled_read_replies.json")
+        include_str!("level5/throttled_read_replies.json"),
+        include_str!("level5/fsync_deferred_replies.json")
     ));
 }
 
@@ -48,7 +50,7 @@ fn open() {
 fn replication_frames() {
     let at = SegmentAt { uid: SegmentUid { partition_id: PartitionId(2), number: 3 }, epoch: Epoch(4) };
     let messages = [
-        Message::Append { at, committed: 5, batches: "batches".into() },
+        Message::Append { at, committed: 5, batches: "batches".into(), fsync: walrus_store::Fsync::Required },
         Message::Commit { at, committed: 5 },
         Message::ClearSuspect { at, length: 5, token: 6 },
         Message::Stored { at, stored: 5 },

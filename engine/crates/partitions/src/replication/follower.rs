@@ -18,7 +18,7 @@ use walrus_metadata::state::{SegmentAt, SegmentInfo, State};
 use walrus_peer::frame::FRAME_TIMEOUT;
 use walrus_raft::Metadata;
 use walrus_security::Stream;
-use walrus_store::{BatchError, Role, Segment, SegmentSpec, StoreError};
+use walrus_store::{BatchError, Fsync, Role, Segment, SegmentSpec, StoreError};
 
 use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
 use super::messages::{Message, Open, next_message};
@@ -145,7 +145,9 @@ impl ReplicaSession<'_> {
         while let Some(message) = next_message(input).map_err(io::Error::other)? {
             match message {
                 Message::Open(open) => self.open(open).await,
-                Message::Append { at, committed, batches } => self.append(at, committed, &batches).await?,
+                Message::Append { at, committed, batches, fsync } => {
+                    self.append(at, committed, &batches, fsync).await?;
+                }
                 Message::Commit { at, committed } => self.commit(at, committed),
                 Message::ClearSuspect { at, length, token } => self.handle_clear_suspect(at, length, token),
                 Message::Ping => Message::Ping.encode(&mut self.out),
@@ -216,7 +218,7 @@ impl ReplicaSession<'_> {
         self.following.insert(at.uid, Following { replica, at, position_sent: false, touched: false, registration });
     }
 
-    async fn append(&mut self, at: SegmentAt, committed: u64, batches: &Bytes) -> io::Result<()> {
+    async fn append(&mut self, at: SegmentAt, committed: u64, batches: &Bytes, fsync: Fsync) -> io::Result<()> {
         if !self.following.get(&at.uid).is_some_and(|following| following.at == at) {
             return Ok(());
         }
@@ -225,7 +227,7 @@ impl ReplicaSession<'_> {
             let Some(following) = self.following.get_mut(&at.uid) else { return Ok(()) };
             assert!(following.registration == Registration::Done, "invariant 3: replica {} is unregistered", at.uid);
             let segment = &following.replica.segment;
-            match segment.append_batches(at.epoch, batches) {
+            match segment.append_batches_with(at.epoch, batches, fsync) {
                 Ok(()) => {
                     segment.commit(committed);
                     following.position_sent = false;

@@ -24,6 +24,7 @@ use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_config::CLIENT_FRAME_BYTES_MAX;
 use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_peer::frame::{BadMessage, FRAME_BYTES_MAX, next_frame};
+use walrus_store::Fsync;
 use walrus_store::SegmentSpec;
 
 /// Size of an `Append` header, including the length and kind.
@@ -81,6 +82,8 @@ pub(crate) enum Message {
         /// The high watermark, as an index into the segment.
         committed: u64,
         batches: Bytes,
+        /// Whether the follower must fsync them before it reports them as stored.
+        fsync: Fsync,
     },
     /// Leader to follower: a new high watermark, when no batch carries it.
     Commit { at: SegmentAt, committed: u64 },
@@ -129,6 +132,7 @@ const REJECTED: u8 = 7;
 const PING: u8 = 9;
 const LATER: u8 = 10;
 const HAS_CONSUMERS: u8 = 11;
+const APPEND_DEFERRED: u8 = 12;
 
 impl Message {
     /// Writes the message as one frame.
@@ -142,8 +146,8 @@ impl Message {
                 out.put_u8(OPEN);
                 out.put_slice(&json);
             }
-            Message::Append { at, committed, batches } => {
-                out.put_slice(&append_head(*at, *committed, batches.len()));
+            Message::Append { at, committed, batches, fsync } => {
+                out.put_slice(&append_head(*at, *committed, batches.len(), *fsync));
                 out.put_slice(batches);
             }
             Message::Ping => {
@@ -170,7 +174,8 @@ impl Message {
         let at = take_at(&mut body).ok_or(BadMessage)?;
         let first = number(&mut body)?;
         Ok(match kind {
-            APPEND => Message::Append { at, committed: first, batches: body },
+            APPEND => Message::Append { at, committed: first, batches: body, fsync: Fsync::Required },
+            APPEND_DEFERRED => Message::Append { at, committed: first, batches: body, fsync: Fsync::Deferred },
             COMMIT => Message::Commit { at, committed: first },
             CLEAR_SUSPECT => Message::ClearSuspect { at, length: first, token: number(&mut body)? },
             STORED => Message::Stored { at, stored: first },
@@ -184,11 +189,16 @@ impl Message {
 }
 
 /// Encodes the header of an `Append` that is followed by `batches_bytes` of batches.
-pub(crate) fn append_head(at: SegmentAt, committed: u64, batches_bytes: usize) -> [u8; APPEND_HEAD_BYTES] {
+pub(crate) fn append_head(
+    at: SegmentAt,
+    committed: u64,
+    batches_bytes: usize,
+    fsync: Fsync,
+) -> [u8; APPEND_HEAD_BYTES] {
     let mut head = [0; APPEND_HEAD_BYTES];
     let mut out = &mut head[..];
     out.put_u32_le((APPEND_HEAD_BYTES - PREFIX_BYTES + batches_bytes) as u32);
-    out.put_u8(APPEND);
+    out.put_u8(if fsync == Fsync::Deferred { APPEND_DEFERRED } else { APPEND });
     put_at(&mut out, at);
     out.put_u64_le(committed);
     head
@@ -251,7 +261,7 @@ mod tests {
             let replicas = vec![Replica { node_id: NodeId(d), disk_id: "disk".into() }];
             let messages = [
                 Message::Open(Open { spec, replicas, from: Some(e) }),
-                Message::Append { at, committed: d, batches: batches.into() },
+                Message::Append { at, committed: d, batches: batches.into(), fsync: [Fsync::Required, Fsync::Deferred][d as usize % 2] },
                 Message::Ping,
                 Message::Commit { at, committed: d },
                 Message::ClearSuspect { at, length: d, token: e },

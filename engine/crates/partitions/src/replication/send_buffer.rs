@@ -10,7 +10,7 @@ use walrus_common::platform::net::{try_send_file, try_write_prefix};
 use walrus_metadata::state::SegmentAt;
 use walrus_security::Stream;
 use walrus_store::format::BATCH_HEADER_BYTES;
-use walrus_store::{Batch, LentBatch, Submitted};
+use walrus_store::{Batch, Fsync, LentBatch, Submitted};
 
 use super::messages::{APPEND_HEAD_BYTES, append_head};
 use super::queue::{Item, Waiting};
@@ -56,7 +56,7 @@ struct LentFrame {
 impl LentFrame {
     fn new(at: SegmentAt, committed: u64, batch: Arc<LentBatch>) -> Self {
         let mut head = [0; LENT_HEAD_BYTES];
-        head[..APPEND_HEAD_BYTES].copy_from_slice(&append_head(at, committed, batch.total_bytes()));
+        head[..APPEND_HEAD_BYTES].copy_from_slice(&append_head(at, committed, batch.total_bytes(), Fsync::Required));
         head[APPEND_HEAD_BYTES..].copy_from_slice(batch.header());
         LentFrame { at, head, batch }
     }
@@ -102,11 +102,11 @@ impl Outgoing {
                     self.push(Piece::Lent(Arc::new(LentFrame::new(at, segment.committed(), batch))));
                 }
                 Some(Item::Batch { segment, at, batch: Submitted::Buffered(batch) }) => {
-                    self.push(Piece::Head(append_head(at, segment.committed(), batch.total_bytes())));
+                    self.push(Piece::Head(append_head(at, segment.committed(), batch.total_bytes(), batch.fsync())));
                     self.push(Piece::Batch(batch));
                 }
                 Some(Item::Stored { segment, at, batches }) => {
-                    self.push(Piece::Head(append_head(at, segment.committed(), batches.len())));
+                    self.push(Piece::Head(append_head(at, segment.committed(), batches.len(), Fsync::Required)));
                     self.push(Piece::Bytes(batches));
                 }
                 None => break,

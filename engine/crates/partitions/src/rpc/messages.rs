@@ -63,6 +63,8 @@ pub enum ReplicaRequest {
         /// The segment's record count according to the metadata.
         count: u64,
     },
+    /// Asks for an fsync of the deferred batches of these open segments.
+    FsyncDeferred { segments: Vec<SegmentUid> },
     /// Asks for the first intact batch of a sealed segment that ends after the record `from`.
     NextIntact {
         spec: Spec,
@@ -223,6 +225,8 @@ pub enum ReplicaResponse {
     Held(u64),
     /// `None` if the node has no such batch, or if its disk was replaced.
     NextIntact(Option<walrus_store::Boundary>),
+    /// The number of durable records in each segment. `None` if the replica is not open here, or its fsync has failed.
+    Fsynced(Vec<Option<u64>>),
     /// The fsync is still in progress, so the caller must repeat [`ReplicaRequest::Sync`].
     Syncing,
     /// The encoded summary is attached.

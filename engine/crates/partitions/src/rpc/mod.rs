@@ -124,6 +124,9 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
             return (compaction::sync(log, spec.into(), count).await, Bytes::new());
         }
+        ReplicaRequest::FsyncDeferred { segments } => {
+            return (ReplicaResponse::Fsynced(crate::deferred_fsync::here(log, segments).await), Bytes::new());
+        }
         ReplicaRequest::BriefReport { load } => {
             return (ReplicaResponse::Report(brief_report(log, load)), Bytes::new());
         }
@@ -157,6 +160,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::Records { .. }
         | ReplicaRequest::Summary { .. }
         | ReplicaRequest::Sync { .. }
+        | ReplicaRequest::FsyncDeferred { .. }
         | ReplicaRequest::BriefReport { .. }
         | ReplicaRequest::Report
         | ReplicaRequest::HandOver { .. }

@@ -170,6 +170,10 @@ impl Store {
         for (segment, _) in segments {
             segment.inner().drain();
         }
+        // Recovery seals the segment at the length that the response gives, so that must survive a power failure. If an
+        // fsync fails, the response says that the replica is suspect.
+        let deferred: Vec<_> = segments.iter().filter(|(segment, _)| segment.ends_deferred()).collect();
+        crate::flush::background::each(&deferred, |(segment, _)| drop(segment.fsync_deferred()));
         // Persist the current fence epoch instead of the requested one, because a concurrent fence may be newer.
         let fence_epoch: HashMap<SegmentUid, Epoch> =
             segments.iter().map(|(segment, _)| (segment.spec().uid, segment.fence_epoch())).collect();

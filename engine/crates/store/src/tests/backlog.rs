@@ -184,3 +184,32 @@ fn a_bit_flip_in_a_backlog_is_found() {
     let is_corrupt = |index: &u64| segment.read_zero_copy(*index, 1, 1 << 19, RecordFormat::Plain).is_err();
     assert_eq!((0..RECORDS).filter(is_corrupt).count(), 1);
 }
+
+/// Reads from `next` on with large reads, up to the end or an error. Returns where it has stopped.
+fn read_far(segment: &Segment, mut next: u64, end: u64) -> u64 {
+    while next < end
+        && let Ok(batches) = segment.read(next, end - next, 3 * RECORD_BYTES)
+    {
+        for record in batches.iter().flat_map(records_of) {
+            assert!(record == vec![next as u8; RECORD_BYTES], "record {next} has changed");
+            next += 1;
+        }
+    }
+    next
+}
+
+#[test]
+fn only_a_backlog_is_read_ahead_and_never_beyond_a_damaged_batch() {
+    use std::os::unix::fs::FileExt;
+    for (cold, damaged) in [(CHUNKS, 20), (CHUNKS, 21), (CHUNKS, 22), (0, 20)] {
+        let fixture = Fixture::new(true, cold);
+        let segment = &fixture.segment;
+        let position = segment.inner().state().position_before(damaged) + 1000;
+        fixture.file.write_all_at(&[0xff], position).unwrap();
+        assert_eq!(read_far(segment, 0, 8), 8);
+        let prepared = segment::read_ahead::read(segment.inner(), 8, 1, 1);
+        assert_eq!(prepared.is_some(), cold > 0);
+        assert_eq!(read_far(segment, 9, RECORDS), damaged);
+        assert_eq!(read_far(segment, damaged + 1, RECORDS), RECORDS);
+    }
+}

@@ -142,6 +142,7 @@ mod backlog;
 mod blocking;
 mod clean_restarts;
 mod damage;
+mod deferred;
 mod faults;
 mod files;
 mod inspection;

@@ -1,5 +1,6 @@
 //! The write path: group commit, the journal, and the disk space for both.
 
+pub(crate) mod deferred;
 pub(crate) mod group_commit;
 pub(crate) mod journal;
 mod journal_file;

@@ -9,6 +9,8 @@ use tokio::time::Instant;
 use walrus_common::collections::CollectOrdered;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_context::budget::Budget;
+use walrus_partitions::deferred_fsync;
+use walrus_store::Fsync;
 
 use super::draft::Draft;
 use super::partition::{Cause, Change, RecordState};
@@ -105,16 +107,25 @@ impl Coordinator {
     /// Applies a step. A group that does not exist counts as one without members or locks.
     pub async fn share_step(&self, step: &Step) -> Result<StepReply, GroupError> {
         let _locks = (step.max_records > 0).then(|| NewLocks { coordinator: self, step });
-        let stepped = self.state.change(|state, now| {
-            let Some(group) = state.share_mut(&step.group) else {
-                return Ok((Vec::new(), ShareGroup::default().step(step, now).1));
-            };
-            if !group.admit_step(step) {
-                return Err(GroupError::OldConnection);
-            }
-            let (events, reply) = group.step(step, now);
-            Ok((Event::of_share_group(&step.group, events), reply))
-        });
+        // Losing a lock or an acknowledgement only delivers its records again.
+        let may_be_lost = self
+            .context
+            .metadata
+            .view(|metadata| step.partitions.iter().all(|(id, _)| deferred_fsync::is_allowed(metadata, *id)));
+        let fsync = if may_be_lost { Fsync::Deferred } else { Fsync::Required };
+        let stepped = self.state.change_with(
+            |_| fsync,
+            |state, now| {
+                let Some(group) = state.share_mut(&step.group) else {
+                    return Ok((Vec::new(), ShareGroup::default().step(step, now).1));
+                };
+                if !group.admit_step(step) {
+                    return Err(GroupError::OldConnection);
+                }
+                let (events, reply) = group.step(step, now);
+                Ok((Event::of_share_group(&step.group, events), reply))
+            },
+        );
         stepped.await
     }
 

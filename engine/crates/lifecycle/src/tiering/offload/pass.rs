@@ -186,7 +186,7 @@ async fn expire(transfers: &Transfers<'_>, partition: &Partition, clock: &WallCl
         Some(Command::Trim { partition_id: partition.id, upto, configured: Some(facts.configured) })
     });
     if let Some(trim) = trim.flatten() {
-        log.context().metadata.propose(trim).await?;
+        retention::propose_trim(log, partition.id, trim).await?;
     }
     Ok(())
 }

@@ -26,6 +26,8 @@ pub(super) struct DurabilityState {
     fsync_failed: bool,
     /// File position up to which the data has been fsynced.
     fsynced_position: u64,
+    /// File position after the last [deferred](crate::write::deferred) batch, or 0 once a later batch is durable.
+    deferred_end: u64,
     /// The end of the last copy in the [writeback journal](crate::flush::writeback_journal). Each copy starts where the
     /// durable data ends, so everything below this is durable.
     copied: FlushedMark,
@@ -65,6 +67,20 @@ impl State {
     /// Returns true if an fsync has covered all data, and none has failed.
     pub(crate) fn is_fsynced(&self) -> bool {
         !self.fsync_failed() && self.fsynced_position() >= self.data_end()
+    }
+
+    pub(crate) fn ends_deferred(&self) -> bool {
+        self.durability.deferred_end > 0
+    }
+
+    /// Returns true if a deferred batch may not be on the device yet.
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.durability.deferred_end > self.fsynced_position()
+    }
+
+    /// Records a successful write to a synced segment. `deferred_end` is its end if its fsync was deferred.
+    pub(crate) fn record_deferral(&mut self, deferred_end: Option<u64>) {
+        self.durability.deferred_end = deferred_end.unwrap_or(0);
     }
 
     pub(crate) fn copied(&self) -> FlushedMark {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use walrus_common::types::{Durability, SegmentUid};
 
 use super::State;
+use crate::Fsync;
 use crate::StoreError;
 use crate::buffer::batch::{Batch, FILLER_BYTES_MAX, Incoming};
 use crate::buffer::pool::Pool;
@@ -112,6 +113,7 @@ impl State {
     pub(crate) fn copy_in(
         &mut self,
         incoming: Incoming<'_>,
+        fsync: Fsync,
         durability: Durability,
         pool: &Arc<Pool>,
     ) -> Result<(), StoreError> {
@@ -127,6 +129,7 @@ impl State {
         let first_index = self.writing.next_index;
         let fits = |batch: &Batch| batch.accepts(incoming.form(), bytes, count, durability);
         let batch = self.writing.reserve(bytes, fits, || Batch::new(first_index, incoming.form(), pool))?;
+        batch.allow(fsync, durability);
         match incoming {
             Incoming::Records(records) => records.iter().for_each(|record| batch.push(record)),
             Incoming::List { bytes, count } => batch.push_encoded(bytes, count),
@@ -145,12 +148,14 @@ impl State {
         &mut self,
         bytes: &[u8],
         end_index: u64,
+        fsync: Fsync,
         durability: Durability,
         pool: &Arc<Pool>,
     ) -> Result<(), StoreError> {
         let first_index = self.writing.next_index;
         let fits = |batch: &Batch| batch.is_raw() && batch.has_capacity(bytes.len(), durability);
         let batch = self.writing.reserve(bytes.len(), fits, || Batch::raw(first_index, pool))?;
+        batch.allow(fsync, durability);
         batch.push_encoded(bytes, end_index - first_index);
         self.writing.next_index = end_index;
         Ok(())
@@ -269,7 +274,7 @@ mod tests {
     fn first_batch(record: &[u8], durability: Durability, pool: &Arc<Pool>) -> (BatchHeader, Vec<u8>) {
         let mut state = State::default();
         while state.writing.pending.len() < 2 {
-            state.copy_in(Incoming::Records(&[record]), durability, pool).unwrap();
+            state.copy_in(Incoming::Records(&[record]), Fsync::Required, durability, pool).unwrap();
         }
         assert!(state.is_grown(durability) || durability == Durability::Synced);
         let pending: usize = state.writing.pending.iter().map(Batch::total_bytes).sum();
@@ -318,7 +323,9 @@ mod tests {
         let pool = Arc::new(Pool::new(SMALL_ALIGNMENT_BYTES as usize, 0));
         let _others: Vec<Batch> = (0..200).map(|_| Batch::new(0, RecordFormat::Plain, &pool)).collect();
         let mut state = State::default();
-        let append = |state: &mut State| state.copy_in(Incoming::Records(&[&RECORD]), Durability::PageCache, &pool);
+        let append = |state: &mut State| {
+            state.copy_in(Incoming::Records(&[&RECORD]), Fsync::Required, Durability::PageCache, &pool)
+        };
         while append(&mut state).is_ok() {}
         let before = (state.next_index(), state.file_end());
         assert!(state.is_grown(Durability::PageCache), "the thread that waits for memory writes the batch");
@@ -333,7 +340,7 @@ mod tests {
     fn a_segment_is_queued_once_and_only_while_a_writer_would_find_work() {
         let mut state = State::default();
         assert!(!state.mark_queued() && state.take_write_slot() && !state.take_write_slot());
-        state.copy_in(Incoming::Records(&[&RECORD]), Durability::Synced, &pool()).unwrap();
+        state.copy_in(Incoming::Records(&[&RECORD]), Fsync::Required, Durability::Synced, &pool()).unwrap();
         assert!(!state.mark_queued() && state.dequeue().is_none(), "another thread has the write slot");
         assert!(state.release_write_slot() && !state.mark_queued());
         assert!(state.dequeue().is_some() && state.mark_queued());

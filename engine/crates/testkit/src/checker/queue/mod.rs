@@ -44,6 +44,18 @@ pub enum Violation {
     Error { api: &'static str, code: i16 },
 }
 
+impl Violation {
+    /// Returns the record if the violation is a redelivery, which a power failure may cause in a page-cache topic.
+    pub fn redelivered(&self) -> Option<Place> {
+        match self {
+            Violation::LockedTwice(place)
+            | Violation::AcquiredAfterAccept(place)
+            | Violation::CountRepeated { place, .. } => Some(*place),
+            _ => None,
+        }
+    }
+}
+
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
