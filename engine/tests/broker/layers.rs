@@ -18,7 +18,7 @@ const PARTITIONS: &[&str] = &[
     "read",
     "ends",
     "in_sync",
-    "rpc",
+    "deferred_fsync rpc",
     "read/for_peers",
     "read/replicas",
     "read/local",

@@ -52,7 +52,15 @@ pub(crate) struct Barrier(AsyncMutex<Option<(Instant, bool)>>);
 pub fn before_deletion(log: &Arc<Log>, id: PartitionId) -> BoxFuture<'_, Result<(), BrokerError>> {
     Box::pin(async move {
         let metadata = &log.context.metadata;
-        if !metadata.view(|state| is_allowed(state, id) && state.topics.contains_key(INTERNAL_TOPICS[0])) {
+        // The current durability does not decide, because the topic may have become synced only a moment ago.
+        let may_have_deferred = |state: &State| {
+            state.level >= Level::DEFERRED_FSYNC
+                && state.topics.contains_key(INTERNAL_TOPICS[0])
+                && state
+                    .partition_by_id(id)
+                    .is_some_and(|info| state.topic_of(info).config.durability == Durability::PageCache)
+        };
+        if !metadata.view(may_have_deferred) {
             return Ok(());
         }
         let called = Instant::now();

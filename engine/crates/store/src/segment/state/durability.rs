@@ -28,6 +28,8 @@ pub(super) struct DurabilityState {
     fsynced_position: u64,
     /// File position after the last [deferred](crate::write::deferred) batch, or 0 once a later batch is durable.
     deferred_end: u64,
+    /// The last append was deferred. The followers can commit it before this replica has written it.
+    last_append_is_deferred: bool,
     /// The end of the last copy in the [writeback journal](crate::flush::writeback_journal). Each copy starts where the
     /// durable data ends, so everything below this is durable.
     copied: FlushedMark,
@@ -70,7 +72,11 @@ impl State {
     }
 
     pub(crate) fn ends_deferred(&self) -> bool {
-        self.durability.deferred_end > 0
+        self.durability.deferred_end > 0 || self.durability.last_append_is_deferred
+    }
+
+    pub(super) fn record_append(&mut self, is_deferred: bool) {
+        self.durability.last_append_is_deferred = is_deferred;
     }
 
     /// Returns true if a deferred batch may not be on the device yet.

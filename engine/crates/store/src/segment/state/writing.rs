@@ -139,6 +139,7 @@ impl State {
             }
         }
         self.writing.next_index += count;
+        self.record_append(fsync == Fsync::Deferred && durability == Durability::Synced);
         Ok(())
     }
 
@@ -352,6 +353,15 @@ mod tests {
             let (header, _) = first_batch(&vec![7; record_bytes], durability, &pool());
             assert_eq!(header.filler, 0, "records of {record_bytes} bytes, {durability:?}");
             assert_ne!((DATA_START + header.total_bytes()) % SMALL_ALIGNMENT_BYTES, 0);
+        }
+    }
+
+    #[test]
+    fn a_segment_ends_deferred_before_that_append_is_written() {
+        let (mut state, pool) = (State::default(), pool());
+        for fsync in [Fsync::Deferred, Fsync::Required] {
+            state.copy_in(Incoming::Records(&[&RECORD]), fsync, Durability::Synced, &pool).unwrap();
+            assert_eq!(state.ends_deferred(), fsync == Fsync::Deferred);
         }
     }
 }
