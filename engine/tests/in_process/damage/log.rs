@@ -283,7 +283,8 @@ impl Logs {
     pub fn restore(&self) -> Vec<BTreeSet<u64>> {
         let mut cli = Command::new(env!("CARGO_BIN_EXE_walrus-cli"));
         let output = cli.args(["consume", "t", "--remote", &bucket_url(&self.dir)]).output().expect("it runs");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        // It exits with 6 if it had to read an object without its index.
+        assert!(matches!(output.status.code(), Some(0 | 6)), "{}", String::from_utf8_lossy(&output.stderr));
         let mut restored = vec![BTreeSet::new(); self.infos().len()];
         for line in String::from_utf8_lossy(&output.stdout).lines() {
             let (index, offset) = line.split_once(' ').expect("a value");

@@ -124,7 +124,7 @@ impl Cleaner {
         self.log.context.metadata.view(|state| Some(state.partition_by_id(partition.id)?.compaction.cleaned_end))
     }
 
-    /// Returns true if the partition needs a pass, whichever node leads it and whoever has its claim. Leadership can
+    /// Returns true if the partition needs a pass, whichever node leads it or has its claim. Leadership can
     /// rotate within seconds. If that ended a failure, no node would ever fail for long enough to report it.
     fn is_needed(&self, partition: &Partition, clock: &WallClock) -> bool {
         let Some(settings) = partition.config().compaction() else { return false };

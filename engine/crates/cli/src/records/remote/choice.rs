@@ -148,7 +148,7 @@ impl Listed {
             ));
         }
         let continuing = continuing.iter().map(|label| label.segments[0]);
-        place(&mut manifest, present.into_iter().chain(copies).chain(continuing).chain(missing.iter().copied()));
+        place(self, &mut manifest, present.into_iter().chain(copies).chain(continuing).chain(missing.iter().copied()));
         Ok(manifest)
     }
 
@@ -159,7 +159,7 @@ impl Listed {
         labels.intact.iter().for_each(|label| merge(&mut manifest, label));
         let first = labels.segments().map(|segment| segment.base_offset).min().unwrap_or(Offset(0));
         manifest.log_start_offset = manifest.log_start_offset.max(first);
-        place(&mut manifest, labels.segments());
+        place(self, &mut manifest, labels.segments());
         doubts.push(format!(
             "{} has no intact manifest; its segments have offsets {} to {}, and earlier or later ones may be missing",
             name_of(&manifest),
@@ -182,9 +182,10 @@ fn merge(manifest: &mut Manifest, label: &Manifest) {
     manifest.gaps.dedup_by_key(|gap| gap.from);
 }
 
-/// Lists the first `candidates` that cover the manifest's records.
-fn place(manifest: &mut Manifest, candidates: impl Iterator<Item = SegmentObject>) {
+/// Lists the first `candidates` that cover the manifest's records. A segment whose records are all lost stays if its
+/// object exists, because its summary may tell how earlier transactions have ended.
+fn place(listed: &Listed, manifest: &mut Manifest, candidates: impl Iterator<Item = SegmentObject>) {
     let mut segments = tile(candidates, manifest.log_start_offset..manifest.end, manifest.at_ms);
-    segments.retain(|segment| !outside_gaps(segment.offsets(), &manifest.gaps).is_empty());
+    segments.retain(|segment| listed.has(segment) || !outside_gaps(segment.offsets(), &manifest.gaps).is_empty());
     manifest.segments = segments;
 }

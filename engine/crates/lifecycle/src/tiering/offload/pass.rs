@@ -39,7 +39,7 @@ pub(super) fn is_due(log: &Log, partition: &Partition, clock: &WallClock) -> boo
     with_facts(log, partition, clock, is_due).unwrap_or(false)
 }
 
-/// Returns true if the partition needs a pass, whichever node leads it and whoever has its claim. Leadership can rotate
+/// Returns true if the partition needs a pass, whichever node leads it or has its claim. Leadership can rotate
 /// within seconds. If that ended a failure, no node would ever fail for long enough to report it.
 pub(super) fn is_needed(log: &Log, partition: &Partition, clock: &WallClock) -> bool {
     let open_bytes = partition.led_segment().map_or(0, |open| open.size_bytes());
