@@ -31,6 +31,10 @@ ifneq ($(if $(BOOTSTRAP),$(SYSTEMS),$(REPLICAS)),)
 $(error $(if $(BOOTSTRAP),BOOTSTRAP replaces SYSTEMS; give only one of them,REPLICAS applies only together with BOOTSTRAP))
 endif
 
+ifneq ($(and $(filter bench-all bench-baseline setup test-benchmark,$(MAKECMDGOALS)),$(filter-out Linux,$(shell uname))),)
+$(error The benchmark needs Linux, because it measures through /proc. Run it in a Linux VM; `make build` and `make test` work here)
+endif
+
 # The revision to compare against: make bench-baseline REV=main~20
 REV ?= d547933
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))

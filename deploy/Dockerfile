@@ -1,6 +1,6 @@
 # The broker and its command-line client. Build from the top of the repository:
 #   docker build -f deploy/Dockerfile -t walrus .
-#   docker build -f deploy/Dockerfile -t walrus-kafka --target kafka .      replaces apache/kafka
+#   docker build -f deploy/Dockerfile -t walrus-kafka --target kafka .      replaces Kafka's images
 # With `--build-context binaries=DIR`, nothing is compiled. DIR holds walrus and walrus-cli, and THIRD-PARTY-NOTICES if
 # the image is to be distributed.
 FROM docker.io/library/rust:1.95-slim-bookworm AS build
@@ -18,21 +18,13 @@ COPY LICENSE share/doc/walrus/
 COPY --from=binaries /walrus /walrus-cli /THIRD-PARTY-NOTICES* share/doc/walrus/
 RUN mkdir bin && mv share/doc/walrus/walrus* bin/
 
-# The paths, the user, the port and the lack of an entry point are those of apache/kafka. See docs/kafka-image.md.
+# The user, the port and the lack of an entry point are those of apache/kafka. See docs/kafka-image.md.
 FROM docker.io/library/debian:bookworm-slim AS kafka
 # Health checks use `nc -z`.
 RUN apt-get update && apt-get install -y --no-install-recommends netcat-openbsd && rm -rf /var/lib/apt/lists/*
-# Commands for apache/kafka are written for BusyBox's sh. Dash prints the `-e` of `echo -e`, and reads `check &>/dev/null`
-# as a background job, so that health check would always pass.
-RUN ln -sf bash /bin/sh
-COPY deploy/kafka-script.sh /etc/kafka/docker/run
-RUN groupadd --gid 1000 appuser && \
-    useradd --uid 1000 --gid appuser --create-home appuser && \
-    install -d -m 775 -o appuser -g root /opt/kafka /opt/kafka/bin /opt/kafka/config /var/lib/kafka /var/lib/kafka/data && \
-    chmod 755 /etc/kafka/docker/run && \
-    for name in topics cluster broker-api-versions console-producer console-consumer; do \
-        cp /etc/kafka/docker/run /opt/kafka/bin/kafka-$name.sh; \
-    done
+COPY deploy/kafka-image /tmp/kafka-image
+RUN groupadd --gid 1000 appuser && useradd --uid 1000 --gid appuser --create-home appuser && \
+    bash /tmp/kafka-image/install.sh && rm -r /tmp/kafka-image
 COPY --from=files /files/ /usr/local/
 USER 1000:1000
 ENV PATH=$PATH:/opt/kafka/bin WALRUS_ADDR=localhost:9092

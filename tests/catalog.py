@@ -53,6 +53,8 @@ CLIENTS = [
           python=True, jars=CLIENT_JARS, go="queues/franz"),
     Suite("ends", "Run seven clients to the end of mirrored, restored and compacted topics", ("ONLY=sarama",),
           python=True, jars=CLIENT_JARS, go="ends/go"),
+    Suite("web-uis", "Make the calls behind the pages of Kafka UI and Redpanda Console", ("ONLY=secure", "CLIENT=java"),
+          python=True, jars=CLIENT_JARS, go="web_uis/franz"),
     Suite("racks", "Measure Java and librdkafka consumers that fetch from followers", ("ONLY=tail", "CLIENT=java"),
           broker="release", programs="javac", python=True, jars=CLIENT_JARS),
     Suite("exactly-once", "Run Streams, Connect and Flink while nodes are killed", ("ONLY=flink",),
@@ -120,6 +122,18 @@ PACKAGES = [
               ${BINARIES:+--build-context "binaries=$BINARIES"} .
           deploy/test-kafka-image.sh walrus-kafka
           cd examples/testcontainers && mvn -q -B test"""),
+    Suite("containers", "Start that image's scripts as for Confluent's and Bitnami's images, without Docker",
+          ("ONLY=<regex>",), root=True, programs="kcat nc ip unshare"),
+    # Zig compiles the C code of the dependencies.
+    Suite("macos", "Check that the programs and their tests compile for macOS on Arm", broker=None, programs="rustup",
+          shell="""
+          rustup target add aarch64-apple-darwin
+          python3 -m venv "$WORK/zig" && . "$WORK/zig/bin/activate"
+          pip install -q cargo-zigbuild==0.24.1 ziglang==0.17.1
+          CARGO_TARGET_DIR=$TARGET cargo-zigbuild check ${ENGINE_TESTS#*cargo test} --bins --tests --keep-going \
+              --target aarch64-apple-darwin"""),
+    Suite("arm", "Run the quick start, the store's tests and a data directory of this machine on emulated Arm",
+          ("PAGES=16384",), programs="rustup aarch64-linux-gnu-gcc qemu-aarch64", shell="tests/arm.sh"),
     Suite("lint-helm", "Check the Helm chart, and that the manifest matches it; UPDATE is `make manifest`",
           ("UPDATE=1",), broker=None, conda=(HELM,), shell="deploy/helm/check.sh ${UPDATE:+--update}"),
     Suite("helm", "Run the Helm chart's pods as processes", ("ONLY=secure",), root=True,

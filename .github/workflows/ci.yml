@@ -17,3 +17,15 @@ jobs:
       - run: rustup toolchain install stable --component clippy,rustfmt
       # The tests create loop devices and network namespaces, and `make setup` installs packages, so they need root.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" bash .ci/run
+
+  platforms:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-latest, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install stable
+      - run: make test

@@ -15,7 +15,10 @@ defaults:
 
 jobs:
   packages:
-    runs-on: ubuntu-latest
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     # This image decides which glibc the binaries contain.
     container: rust:1.95-bookworm
     timeout-minutes: 90
@@ -34,20 +37,23 @@ jobs:
           apt-get install -y --no-install-recommends libc-bin libc6-dev python3
           mkdir -p target/glibc-source target/dist
           (cd target/glibc-source && apt-get source --download-only "glibc=$(dpkg-query -W -f '${source:Version}' libc6-dev)")
-          tar -C target -cf target/dist/glibc-source.tar glibc-source
+          tar -C target -cf "target/dist/glibc-source-$(uname -m).tar" glibc-source
       # The checkout belongs to another user, and the packages take their date from the commit.
       - run: git config --global --add safe.directory "$PWD"
       - run: make dist
       - uses: actions/upload-artifact@v4
         with:
-          name: packages
+          name: packages-${{ runner.arch }}
           path: target/dist
           if-no-files-found: error
 
   # Runs on another distribution than the build, as users will.
   wheel:
     needs: packages
-    runs-on: ubuntu-latest
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 15
     steps:
       - uses: actions/checkout@v4
@@ -55,13 +61,16 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
-          name: packages
+          name: packages-${{ runner.arch }}
           path: target/dist
       - run: make check SUITE=wheel
 
   images:
     needs: packages
-    runs-on: ubuntu-latest
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
@@ -69,7 +78,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
-          name: packages
+          name: packages-${{ runner.arch }}
           path: target/dist
       - name: Build both images from the tarball
         run: |
@@ -86,13 +95,31 @@ jobs:
           done
       - uses: actions/upload-artifact@v4
         with:
-          name: images
+          name: images-${{ runner.arch }}
           path: target/images
           if-no-files-found: error
 
+  # No files for macOS are released yet. This checks the documented way to install there.
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install stable
+      - run: cargo install --locked --path engine
+      - name: Run the quick start
+        run: |
+          walrus --dev > ready.json &
+          until [ -s ready.json ]; do kill -0 $!; sleep 1; done
+          echo hello | walrus-cli produce logs
+          [ "$(walrus-cli consume logs)" = hello ]
+          kill $!
+
   draft:
     if: github.ref_type == 'tag'
-    needs: [wheel, images]
+    needs: [wheel, images, macos]
     runs-on: ubuntu-latest
     timeout-minutes: 15
     permissions:
@@ -101,7 +128,7 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           merge-multiple: true
-      - run: sha256sum walrus* glibc-source.tar > SHA256SUMS
+      - run: sha256sum walrus* glibc-source-*.tar > SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*
         env:
           GH_REPO: ${{ github.repository }}

@@ -1,5 +1,6 @@
 //! Ten thousand idle connections use little memory. This is a separate binary because it uses nearly all file
 //! descriptors.
+#![cfg(target_os = "linux")]
 
 use walrus_testkit::process::Broker;
 use walrus_testkit::text::{RawClient, frame};

@@ -13,10 +13,11 @@ pub(super) struct Asset {
 }
 
 macro_rules! embed {
-    ($($name:literal),*) => { [$(Asset { name: $name, content: include_str!(concat!("console/", $name)) }),*] };
+    ($dir:literal: $($name:literal),*) => { [$(Asset { name: $name, content: include_str!(concat!($dir, $name)) }),*] };
 }
 
 static ASSETS: &[Asset] = &embed!(
+    "console/":
     "index.html",
     "icon.svg",
     "style.css",
@@ -29,13 +30,17 @@ static ASSETS: &[Asset] = &embed!(
     "messages.js",
     "search.js",
     "groups.js",
-    "events.js"
+    "events.js",
+    "runbook.js"
 );
+
+/// The guides that have the problems' runbooks. A user of the image or the wheel has no other copy.
+static GUIDES: &[Asset] = &embed!("../../../docs/": "runbooks.md", "security.md", "transactions.md");
 
 /// Returns the file that is served at `path`.
 pub(super) fn find(path: &str) -> Option<&'static Asset> {
     let name = if path == "/" { "index.html" } else { path.strip_prefix("/console/")? };
-    ASSETS.iter().find(|asset| asset.name == name)
+    ASSETS.iter().chain(GUIDES).find(|asset| asset.name == name)
 }
 
 impl Asset {
@@ -43,6 +48,7 @@ impl Asset {
         match self.name.rsplit('.').next() {
             Some("html") => "text/html; charset=utf-8",
             Some("css") => "text/css; charset=utf-8",
+            Some("md") => "text/plain; charset=utf-8",
             Some("svg") => "image/svg+xml",
             _ => "text/javascript; charset=utf-8",
         }

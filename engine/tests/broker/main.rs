@@ -1,5 +1,6 @@
 //! Black-box tests of a single node, over real TCP. Most run the broker in this process; those that need to kill or
 //! measure it run the real binary.
+#![cfg_attr(not(target_os = "linux"), allow(unused, reason = "the tests of faults and of /proc need Linux"))]
 
 mod support;
 

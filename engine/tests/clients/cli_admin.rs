@@ -12,6 +12,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Decodable, Encodable, Request, StrBytes};
 use serde_json::{Value, json};
+#[cfg(target_os = "linux")]
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{frame, name};
@@ -265,6 +266,7 @@ fn the_completion_script_knows_the_subcommands() {
 
 #[test]
 #[ignore = "slow"]
+#[cfg(target_os = "linux")]
 fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
     let mut cluster = Cluster::start_with(4, &["--balance-delay-ms", "1000"]);
     let addresses: Vec<String> = cluster.addresses().into_iter().map(|(_, address)| address).collect();
@@ -302,6 +304,7 @@ fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
 
 #[test]
 #[ignore = "slow"]
+#[cfg(target_os = "linux")]
 fn existing_records_survive_their_first_node_after_the_replication_factor_is_raised() {
     let mut cluster = Cluster::start_open(3, &["--balance-delay-ms", "3600000"]);
     cluster.register("t", &["partitions=3", "replicas=1", "rotate=balance", "segment_entries=2"]);

@@ -1,4 +1,5 @@
 //! Runs client programs against a real broker.
+#![cfg_attr(not(target_os = "linux"), allow(unused, reason = "the tests of faults and of /proc need Linux"))]
 
 #[cfg(feature = "cli")]
 mod cli;

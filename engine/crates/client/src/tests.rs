@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use walrus_common::records::put_record;
 
+#[cfg(target_os = "linux")]
 use crate::connection::Connection;
 use crate::protocol::error_code::{ErrorCode, Retry};
 use crate::protocol::frame::put_frame;

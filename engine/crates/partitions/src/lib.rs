@@ -215,6 +215,19 @@ impl Log {
         &self.reads.decoders
     }
 
+    /// Returns the size of a partition's replicas on this node, or `None` if it has none.
+    pub fn stored_bytes(&self, partition: &Partition) -> Option<u64> {
+        // The store does not know the size of a sealed file that it has not opened since the node started.
+        let sealed = |uid| {
+            self.context.metadata.view(|state| match state.segment(uid).map(|info| &info.phase) {
+                Some(Phase::Sealed { bytes, .. }) => *bytes,
+                _ => 0,
+            })
+        };
+        let sizes = partition.local_replicas().into_iter().map(|it| it.size_bytes().max(sealed(it.spec().uid)));
+        sizes.reduce(|sum, bytes| sum + bytes)
+    }
+
     /// Hashes the name of a user or a transactional id, as the partitions' tables store it.
     pub fn hash_name(&self, name: &str) -> NameHash {
         self.names.hash(name)

@@ -25,17 +25,34 @@ impl fmt::Display for SchemaId {
 }
 
 /// The parts of a record that can have a schema.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Part {
     Key,
     Value,
 }
 
+/// What a registry needs to find a schema. The id is not enough, because each of a registry's contexts has its own ids.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Lookup {
+    pub(crate) id: SchemaId,
+    pub(crate) topic: String,
+    pub(crate) part: Part,
+    /// The bytes could also be a number from Kafka's `LongSerializer`.
+    pub(crate) may_be_long: bool,
+}
+
+impl Lookup {
+    /// Returns the subject that the serializers use by default.
+    pub(crate) fn subject(&self) -> String {
+        format!("{}-{}", self.topic, if self.part == Part::Key { "key" } else { "value" })
+    }
+}
+
 /// A key or value that names a schema. Other binary data can look the same.
 #[derive(Debug, Clone, Copy)]
-#[cfg_attr(not(feature = "formats"), allow(dead_code, reason = "only the decoders read the data"))]
 pub struct Framed<'a> {
     id: SchemaId,
+    part: Part,
     /// What follows the id, if that is in a header.
     pub(crate) header_rest: Option<&'a [u8]>,
     /// The key or value without the id.
@@ -52,11 +69,18 @@ impl<'a> Framed<'a> {
         let wanted: &[u8] = if part == Part::Key { b"__key_schema_id" } else { b"__value_schema_id" };
         let header = headers.filter(|(name, _)| *name == wanted).last().and_then(|(_, value)| value);
         if let Some((id, rest)) = header.and_then(split_id) {
-            return Some(Framed { id, header_rest: Some(rest), data: bytes });
+            return Some(Framed { id, part, header_rest: Some(rest), data: bytes });
         }
         // The serializers write a GUID only into a header. In front of the data, it would match one in 256 random keys.
         let (id, data) = split_id(bytes).filter(|(id, _)| matches!(id, SchemaId::Number(_)))?;
-        Some(Framed { id, header_rest: None, data })
+        Some(Framed { id, part, header_rest: None, data })
+    }
+
+    /// Returns how to find the schema, for a record of `topic`.
+    pub fn lookup(&self, topic: &str) -> Lookup {
+        // With the five bytes of the id, that makes eight.
+        let may_be_long = self.header_rest.is_none() && self.data.len() == 3;
+        Lookup { id: self.id, topic: topic.to_owned(), part: self.part, may_be_long }
     }
 
     pub fn id(&self) -> SchemaId {

@@ -66,7 +66,7 @@ impl Client {
             StatusCode::OK => serde_json::from_slice(response.body()).map_err(|_| {
                 Failure::Schema("the response is not that of a schema registry; check the registry's URL".into())
             }),
-            StatusCode::NOT_FOUND => Err(Failure::Schema("the registry does not have it".into())),
+            StatusCode::NOT_FOUND => Err(Failure::Schema(NOT_FOUND.into())),
             StatusCode::UNAUTHORIZED => Err(Failure::Unavailable(
                 "it rejected the login; check user= and password-file= of --schema-registry".into(),
             )),
@@ -114,6 +114,14 @@ impl Client {
 #[allow(clippy::needless_pass_by_value, reason = "it is an argument of `map_err`")]
 fn unavailable(error: impl ToString) -> Failure {
     Failure::Unavailable(error.to_string())
+}
+
+const NOT_FOUND: &str = "the registry does not have it";
+
+impl Failure {
+    pub(crate) fn is_not_found(&self) -> bool {
+        matches!(self, Failure::Schema(problem) if problem == NOT_FOUND)
+    }
 }
 
 /// Percent-encodes one segment of a path.

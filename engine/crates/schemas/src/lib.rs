@@ -16,8 +16,17 @@ mod http;
 mod registry;
 
 pub use self::address::Address;
-pub use self::framing::{Framed, Part, SchemaId};
+pub use self::framing::{Framed, Lookup, Part, SchemaId};
 pub use self::registry::{Registry, Schema};
+
+/// A decoded key or value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Document {
+    /// One line without control characters.
+    pub json: String,
+    /// The full name of a Protobuf message. Its schema can have several, with the same fields.
+    pub message_type: Option<String>,
+}
 
 /// Why a record is not decoded. The text has no control characters, and neither the registry's address nor its login.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -11,7 +11,7 @@ impl Format {
         unreachable!("no address of a registry can be parsed")
     }
 
-    pub(crate) fn decode(&self, _: &crate::Framed<'_>, _: usize) -> Result<String, String> {
+    pub(crate) fn decode(&self, _: &crate::Framed<'_>, _: usize) -> Result<crate::Document, String> {
         match *self {}
     }
 }

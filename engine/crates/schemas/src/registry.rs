@@ -13,7 +13,7 @@ use walrus_common::platform::exec;
 
 use crate::formats::Format;
 use crate::http::{Client, Failure, segment};
-use crate::{Address, Error, Framed, SchemaId, Source, printable};
+use crate::{Address, Document, Error, Framed, Lookup, Part, SchemaId, Source, printable};
 
 /// Timeout for all requests for one schema.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,7 +44,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Cache {
-    entries: HashMap<SchemaId, Entry>,
+    entries: HashMap<Lookup, Entry>,
     bytes: usize,
     /// The time until which no request is made, and the reason.
     outage: Option<(Instant, Error)>,
@@ -58,33 +58,60 @@ struct Entry {
 
 /// A schema that the registry has.
 pub struct Schema {
-    id: SchemaId,
+    lookup: Lookup,
     subjects: Vec<String>,
     /// The error may quote the schema.
     format: Result<Format, String>,
 }
 
 impl Schema {
-    /// Returns the subjects under which it is registered. Empty for a GUID, and unless [`Registry::open`] asked for
-    /// them.
-    pub fn subjects(&self) -> &[String] {
-        &self.subjects
+    /// Returns the topics of the subjects under which it is registered. There are none for a GUID, and may be none
+    /// unless [`Registry::open`] asked for them.
+    pub fn topics(&self) -> impl Iterator<Item = &str> {
+        self.subjects.iter().map(|subject| owner(subject).0)
     }
 
-    /// Returns a key or value as one line of JSON without control characters. Uses about twice `memory_bytes` at most.
+    /// Returns a key or value as JSON. Uses about twice `memory_bytes` at most.
     ///
     /// # Errors
     ///
-    /// [`Error::Schema`] if the schema is invalid or beyond a limit, and [`Error::Record`] if the record is.
-    pub fn decode(&self, framed: &Framed<'_>, memory_bytes: usize) -> Result<String, Error> {
-        let format = self.format.as_ref().map_err(|problem| Error::Schema(self.id, problem.clone()))?;
-        contain(|| format.decode(framed, memory_bytes)).map_err(|problem| Error::Record(self.id, problem))
+    /// [`Error::Schema`] if the schema is invalid or beyond a limit, and [`Error::Record`] if the record is, or if its
+    /// bytes allow two readings.
+    pub fn decode(&self, framed: &Framed<'_>, memory_bytes: usize) -> Result<Document, Error> {
+        let Lookup { id, ref topic, part, may_be_long } = self.lookup;
+        let mut owners = self.subjects.iter().map(|subject| owner(subject));
+        if may_be_long && !owners.any(|(name, only)| name == topic && only.is_none_or(|only| only == part)) {
+            return Err(Error::Record(
+                id,
+                "its 8 bytes may be a plain number, and the schema is not registered for them".into(),
+            ));
+        }
+        let format = self.format.as_ref().map_err(|problem| Error::Schema(id, problem.clone()))?;
+        contain(|| format.decode(framed, memory_bytes)).map_err(|problem| Error::Record(id, problem))
     }
 }
 
 impl fmt::Debug for Schema {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Schema").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("Schema").field("id", &self.lookup.id).finish_non_exhaustive()
+    }
+}
+
+/// Splits `:.CONTEXT:NAME` before the name. A subject of the default context has only its name.
+fn split_context(subject: &str) -> (&str, &str) {
+    let name = subject.strip_prefix(":.").and_then(|rest| rest.split_once(':')).map_or(subject, |(_, name)| name);
+    subject.split_at(subject.len() - name.len())
+}
+
+/// Returns the topic and the part of `TOPIC-key`, `TOPIC-value` or `TOPIC-NAMESPACE.RECORD`. Any other subject is
+/// treated as the name of a topic.
+fn owner(subject: &str) -> (&str, Option<Part>) {
+    let (_, name) = split_context(subject);
+    match name.rsplit_once('-') {
+        Some((topic, "key")) => (topic, Some(Part::Key)),
+        Some((topic, "value")) => (topic, Some(Part::Value)),
+        Some((topic, record)) if record.contains('.') => (topic, None),
+        _ => (name, None),
     }
 }
 
@@ -96,7 +123,7 @@ fn contain<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
 
 impl Registry {
     /// Reads the files that `address` names, but does not connect. With `reads_subjects`, each load also asks for
-    /// [`Schema::subjects`].
+    /// [`Schema::topics`].
     ///
     /// # Errors
     ///
@@ -107,8 +134,8 @@ impl Registry {
     }
 
     /// Returns what [`Registry::load`] would, or `None` if that takes a request.
-    pub fn cached(&self, id: SchemaId) -> Option<Result<Arc<Schema>, Error>> {
-        self.0.cache.lock().get(id)
+    pub fn cached(&self, lookup: &Lookup) -> Option<Result<Arc<Schema>, Error>> {
+        self.0.cache.lock().get(lookup)
     }
 
     /// Returns a schema. If the future is dropped, a load that has begun still finishes and fills the cache.
@@ -117,61 +144,63 @@ impl Registry {
     ///
     /// [`Error::Unavailable`] if the registry does not answer and the schema is not cached, and [`Error::Schema`] if
     /// the registry does not give it out. Either is returned for 30 seconds without another request.
-    pub async fn load(&self, id: SchemaId) -> Result<Arc<Schema>, Error> {
+    pub async fn load(&self, lookup: Lookup) -> Result<Arc<Schema>, Error> {
         let turn = Arc::clone(&self.0.loading).lock_owned().await;
-        if let Some(outcome) = self.cached(id) {
+        if let Some(outcome) = self.cached(&lookup) {
             return outcome;
         }
         // Without the task, callers that give up before the timeout would never record an outage.
         let shared = Arc::clone(&self.0);
         let task = tokio::spawn(async move {
             let _turn = turn;
-            let loaded = shared.load(id).await;
-            shared.cache.lock().record(id, loaded)
+            let loaded = shared.load(&lookup).await;
+            shared.cache.lock().record(lookup, loaded)
         });
         task.await.unwrap_or_else(|_| Err(Error::Unavailable("the request was cancelled".into())))
     }
 }
 
 impl Cache {
-    fn get(&self, id: SchemaId) -> Option<Result<Arc<Schema>, Error>> {
+    fn get(&self, lookup: &Lookup) -> Option<Result<Arc<Schema>, Error>> {
         let now = Instant::now();
-        if let Some(entry) = self.entries.get(&id).filter(|entry| now < entry.expires_at) {
+        if let Some(entry) = self.entries.get(lookup).filter(|entry| now < entry.expires_at) {
             return Some(entry.outcome.clone());
         }
         let (_, error) = self.outage.as_ref().filter(|(until, _)| now < *until)?;
-        Some(self.during_outage(id, error))
+        Some(self.during_outage(lookup, error))
     }
 
-    fn during_outage(&self, id: SchemaId, error: &Error) -> Result<Arc<Schema>, Error> {
-        self.entries.get(&id).and_then(|expired| expired.outcome.clone().ok()).ok_or_else(|| error.clone())
+    fn during_outage(&self, lookup: &Lookup, error: &Error) -> Result<Arc<Schema>, Error> {
+        self.entries.get(lookup).and_then(|expired| expired.outcome.clone().ok()).ok_or_else(|| error.clone())
     }
 
-    fn record(&mut self, id: SchemaId, loaded: Result<(Schema, usize), Failure>) -> Result<Arc<Schema>, Error> {
+    fn record(&mut self, lookup: Lookup, loaded: Result<(Schema, usize), Failure>) -> Result<Arc<Schema>, Error> {
         let now = Instant::now();
         let (outcome, age_max, bytes) = match loaded {
             Ok((schema, bytes)) => (Ok(Arc::new(schema)), REFRESH_AGE, ENTRY_BYTES + bytes),
-            Err(Failure::Schema(problem)) => (Err(Error::Schema(id, printable(&problem))), RETRY_PAUSE, ENTRY_BYTES),
+            Err(Failure::Schema(problem)) => {
+                (Err(Error::Schema(lookup.id, printable(&problem))), RETRY_PAUSE, ENTRY_BYTES)
+            }
             Err(Failure::Unavailable(problem)) => {
                 let error = Error::Unavailable(printable(&problem));
                 self.outage = Some((now + RETRY_PAUSE, error.clone()));
-                return self.during_outage(id, &error);
+                return self.during_outage(&lookup, &error);
             }
         };
-        self.remove(id);
+        self.remove(&lookup);
         // Failures expire soonest, so binary records that only look like framed ones do not push the schemas out.
         while self.bytes + bytes > CACHE_BYTES_MAX
-            && let Some((&first, _)) = self.entries.iter().min_by_key(|(_, entry)| entry.expires_at)
+            && let Some((first, _)) = self.entries.iter().min_by_key(|(_, entry)| entry.expires_at)
         {
-            self.remove(first);
+            self.remove(&first.clone());
         }
         self.bytes += bytes;
-        self.entries.insert(id, Entry { outcome: outcome.clone(), expires_at: now + age_max, bytes });
+        self.entries.insert(lookup, Entry { outcome: outcome.clone(), expires_at: now + age_max, bytes });
         outcome
     }
 
-    fn remove(&mut self, id: SchemaId) {
-        self.bytes -= self.entries.remove(&id).map_or(0, |entry| entry.bytes);
+    fn remove(&mut self, lookup: &Lookup) {
+        self.bytes -= self.entries.remove(lookup).map_or(0, |entry| entry.bytes);
     }
 }
 
@@ -198,35 +227,64 @@ struct Version {
 
 impl Shared {
     /// Returns a schema and an estimate of its memory.
-    async fn load(&self, id: SchemaId) -> Result<(Schema, usize), Failure> {
-        let fetched = timeout(LOAD_TIMEOUT, async { Ok((self.sources(id).await?, self.subjects(id).await?)) }).await;
+    async fn load(&self, lookup: &Lookup) -> Result<(Schema, usize), Failure> {
+        let fetching = async {
+            let (root, subjects) = self.root(lookup).await?;
+            let context = subjects.first().map_or("", |subject| split_context(subject).0);
+            Ok((self.sources(root, context).await?, subjects))
+        };
+        let fetched = timeout(LOAD_TIMEOUT, fetching).await;
         let ((kind, sources), subjects) =
             fetched.map_err(|_| Failure::Unavailable("it answers too slowly".into()))??;
         let parsed = exec::spawn_blocking(move || contain(|| Format::parse(&kind, &sources?))).await;
         let parsed = parsed.map_err(|_| Failure::Unavailable("the request was cancelled".into()))?;
         let format_bytes = parsed.as_ref().map_or(0, |(_, bytes)| *bytes);
         let subject_bytes: usize = subjects.iter().map(|subject| 64 + subject.len()).sum();
-        Ok((Schema { id, subjects, format: parsed.map(|(format, _)| format) }, format_bytes + subject_bytes))
+        Ok((
+            Schema { lookup: lookup.clone(), subjects, format: parsed.map(|(format, _)| format) },
+            format_bytes + subject_bytes,
+        ))
     }
 
-    async fn subjects(&self, id: SchemaId) -> Result<Vec<String>, Failure> {
-        if !self.reads_subjects || matches!(id, SchemaId::Guid(_)) {
-            return Ok(Vec::new());
+    /// Returns the record's own schema, and its subjects if they are needed.
+    async fn root(&self, lookup: &Lookup) -> Result<(Registered, Vec<String>), Failure> {
+        let id = lookup.id;
+        if matches!(id, SchemaId::Guid(_)) {
+            return Ok((self.client.get(&format!("/schemas/guids/{id}")).await?, Vec::new()));
         }
-        let versions: Vec<Version> = self.client.get(&format!("/schemas/ids/{id}/versions?deleted=true")).await?;
-        Ok(versions.into_iter().map(|version| version.subject).collect())
+        let mut query = format!("subject={}", segment(&lookup.subject()));
+        let root: Registered = match self.client.get(&format!("/schemas/ids/{id}?{query}")).await {
+            // A registry may take the subject as a filter, and the producer may name its subjects in another way.
+            Err(failure) if failure.is_not_found() => {
+                query.clear();
+                self.client.get(&format!("/schemas/ids/{id}")).await?
+            }
+            found => found?,
+        };
+        // The subjects tell in which context the references are.
+        if !self.reads_subjects && !lookup.may_be_long && root.references.as_ref().is_none_or(Vec::is_empty) {
+            return Ok((root, Vec::new()));
+        }
+        let versions: Vec<Version> =
+            match self.client.get(&format!("/schemas/ids/{id}/versions?deleted=true&{query}")).await {
+                Err(failure) if failure.is_not_found() => Vec::new(),
+                found => found?,
+            };
+        Ok((root, versions.into_iter().map(|version| version.subject).collect()))
     }
 
     /// Returns the type of a schema, and its sources. The inner error may quote the schema.
-    async fn sources(&self, id: SchemaId) -> Result<(String, Result<Vec<Source>, String>), Failure> {
-        let collection = if matches!(id, SchemaId::Guid(_)) { "guids" } else { "ids" };
-        let mut root: Registered = self.client.get(&format!("/schemas/{collection}/{id}")).await?;
+    async fn sources(
+        &self,
+        mut root: Registered,
+        context: &str,
+    ) -> Result<(String, Result<Vec<Source>, String>), Failure> {
         let kind = root.kind.take().unwrap_or_else(|| "AVRO".into());
         // Such a record is JSON already, and is not validated.
         if kind == "JSON" {
             return Ok((kind, Ok(Vec::new())));
         }
-        match self.resolve(root).await {
+        match self.resolve(root, context).await {
             Ok(sources) => Ok((kind, Ok(sources))),
             Err(Failure::Schema(problem)) => Ok((kind, Err(problem))),
             Err(outage) => Err(outage),
@@ -235,15 +293,15 @@ impl Shared {
 
     /// Returns `root` and all that it refers to. Each one follows the schemas that it refers to, unless they form a
     /// cycle. Of several references with one name, the first is used.
-    async fn resolve(&self, root: Registered) -> Result<Vec<Source>, Failure> {
+    async fn resolve(&self, root: Registered, context: &str) -> Result<Vec<Source>, Failure> {
         let too_many = || Failure::Schema(format!("it refers to more than {REFERENCES_MAX} schemas"));
         let mut names = HashSet::new();
         let mut bytes = 0;
         let mut sources = Vec::new();
         let mut path = Vec::new();
-        let mut fetched = Some((String::new(), root));
+        let mut fetched = Some((String::new(), root, context.to_owned()));
         loop {
-            if let Some((name, Registered { schema: text, references, .. })) = fetched.take() {
+            if let Some((name, Registered { schema: text, references, .. }, context)) = fetched.take() {
                 let references = references.unwrap_or_default();
                 bytes += text.len() + references.iter().map(|it| it.name.len() + it.subject.len()).sum::<usize>();
                 if bytes > SOURCE_BYTES_MAX {
@@ -252,16 +310,17 @@ impl Shared {
                 if references.len() > REFERENCES_MAX {
                     return Err(too_many());
                 }
-                path.push((Source { name, text }, references.into_iter()));
+                path.push((Source { name, text }, references.into_iter(), context));
             }
-            let Some((_, references)) = path.last_mut() else { return Ok(sources) };
+            let Some((_, references, context)) = path.last_mut() else { return Ok(sources) };
             let Some(Reference { name, subject, version }) = references.find(|it| names.insert(it.name.clone())) else {
-                sources.extend(path.pop().map(|(source, _)| source));
+                sources.extend(path.pop().map(|(source, ..)| source));
                 continue;
             };
             if names.len() > REFERENCES_MAX {
                 return Err(too_many());
             }
+            let subject = if split_context(&subject).0.is_empty() { format!("{context}{subject}") } else { subject };
             // Old records still need a version that has been deleted softly.
             let target = format!("/subjects/{}/versions/{version}?deleted=true", segment(&subject));
             let registered = self.client.get(&target).await.map_err(|failure| match failure {
@@ -270,7 +329,7 @@ impl Shared {
                 }
                 outage @ Failure::Unavailable(_) => outage,
             })?;
-            fetched = Some((name, registered));
+            fetched = Some((name, registered, split_context(&subject).0.to_owned()));
         }
     }
 }

@@ -102,17 +102,19 @@ impl Api {
         let context = &self.broker.context;
         let (raft, not_ready) = (context.metadata.raft_metrics(), not_ready(&self.broker));
         let (known, leaving) = context.metadata.view(|state| (state.nodes.clone(), state.leaving.clone()));
+        let Verdict { problems, .. } = Verdict::of(snapshot.report.clone(), session);
         let node = |(id, info): (&NodeId, &NodeInfo)| {
             let mut row = node_row(snapshot, *id, info);
             row["raft_role"] = role(&raft, *id).into();
+            let mut own = problems.iter().filter(|problem| problem.node_id == Some(*id));
+            row["problem"] = own.find_map(|problem| problem.kind.node_state()).into();
             row["leaving"] = leaving.contains(id).into();
             row["incoming_bytes"] =
                 self.broker.log.balance_progress().disks.get(id).map_or(0, |disk| disk.incoming_bytes).into();
             row
         };
-        let Verdict { problems, .. } = Verdict::of(snapshot.report.clone(), session);
         let health = Health::of(&problems);
-        let (notes, problems): (Vec<_>, Vec<_>) = problems.into_iter().partition(|it| it.severity == Severity::Note);
+        let (notes, problems): (Vec<_>, Vec<_>) = problems.iter().partition(|it| it.severity == Severity::Note);
         let visible = || snapshot.topics.iter().filter(|(name, _)| is_listed(session, name)).map(|(_, topic)| topic);
         json!({
             "node_id": context.config.node_id,
@@ -165,7 +167,7 @@ fn node_row(snapshot: &Snapshot, id: NodeId, info: &NodeInfo) -> Value {
         "reachable": snapshot.is_reachable(id),
         "leads": totals.leads,
         "segments": totals.segments,
-        "stored_bytes": totals.stored_bytes,
+        "stored_bytes": summary.map(|node| node.stored_bytes.unwrap_or(totals.stored_bytes)),
         "lagging_partitions": totals.lagging_partitions,
         "ready": summary.map(|node| node.not_ready.is_none()),
         "applied": summary.map(|node| node.applied),

@@ -8,6 +8,7 @@ import { eventsPage } from "./events.js";
 import { groupPage, groupsPage } from "./groups.js";
 import { messagesPage } from "./messages.js";
 import { health, overviewPage } from "./overview.js";
+import { runbookPage } from "./runbook.js";
 import { searchPage } from "./search.js";
 import { settingsPage, topicPage, topicsPage } from "./topics.js";
 
@@ -22,6 +23,7 @@ const ROUTES = [
   [/^groups$/, groupsPage],
   [/^groups\/([^/]*)$/, groupPage],
   [/^events$/, eventsPage],
+  [/^docs\/([a-z]+)$/, runbookPage],
 ];
 const byId = (id) => document.getElementById(id);
 

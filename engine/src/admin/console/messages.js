@@ -11,13 +11,14 @@ const COLORED_TOKENS_MAX = 20000;
 const ERRORS_SHOWN = 3;
 
 /** A GUID is shortened, so that it leaves room for the record. */
+const typePill = ({ type }) => type && pill("neutral", visible(type.split(".").at(-1)), visible(type));
 const schemaPill = ({ schema, problem }) =>
   pill(problem ? "warning" : "neutral", `schema ${schema.split("-")[0]}`, problem ?? `Schema ${schema}`);
 
 function preview(field) {
   if (!field) return pill("neutral", "null");
   if (!field.bytes && !field.schema) return pill("neutral", "empty");
-  const label = field.schema ? (field.text ? null : schemaPill(field)) : field.hex && pill("neutral", "binary");
+  const label = field.schema ? (field.text ? typePill(field) : schemaPill(field)) : field.hex && pill("neutral", "binary");
   const text = [label && [label, " "], "hex" in field ? spacedHex(field.hex) : visible(field.text)];
   return el("bdi", text, field.is_clipped && "…");
 }
@@ -32,9 +33,9 @@ function content(field) {
   return [pre, field.is_clipped && quiet(`Only the beginning of ${size(field.bytes)} is shown. `), schemaRemark(field)];
 }
 
-function schemaRemark({ schema, text, problem }) {
+function schemaRemark({ schema, text, type, problem }) {
   if (!schema) return null;
-  if (text) return quiet(`Decoded with schema ${schema}.`);
+  if (text) return quiet(`Decoded ${type ? `as ${visible(type)} ` : ""}with schema ${schema}.`);
   if (problem) return quiet(`Not decoded: ${problem}.`);
   return quiet(`This looks like schema ${schema}. To decode it, start the node with --schema-registry.`);
 }

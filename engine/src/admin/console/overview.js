@@ -4,6 +4,7 @@ import { chart } from "./chart.js";
 import { el, get, meter, nodeBadge, notice, pill, quiet, show, table, tiles } from "./dom.js";
 import { compact, count, counted, duration, latency, size, visible } from "./format.js";
 import { groupTable } from "./groups.js";
+import { runbookLink, withCode } from "./runbook.js";
 
 const GROUPS_SHOWN = 5;
 const HEALTH = {
@@ -23,13 +24,13 @@ export const health = (cluster) => HEALTH[cluster.health];
 const sentence = (text) => visible(text.replace(/^(node|the|all|a) /, (word) => word[0].toUpperCase() + word.slice(1)));
 
 function problemList(problems) {
-  const item = ({ text, runbook }) => el("li", sentence(text), " ", el("code.quiet", runbook));
+  const item = ({ text, runbook }) => el("li", withCode(sentence(text)), " ", runbookLink(runbook));
   return el("ul", problems.map(item));
 }
 
 function nodeState(node) {
-  if (!node.reachable) return pill("critical", "unreachable");
-  if (node.ready === false) return pill("warning", "not ready");
+  if (node.problem) return pill(node.reachable ? "warning" : "critical", node.problem);
+  if (!node.reachable) return pill("critical", "down");
   if (node.leaving) return pill("warning", "leaving");
   if (node.lagging_partitions) return pill("warning", "catching up", counted(node.lagging_partitions, "partition"));
   return pill("good", node.ready ? "ready" : "reachable");

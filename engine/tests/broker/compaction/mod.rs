@@ -2,7 +2,9 @@
 
 #[cfg(feature = "cli")]
 mod cli;
+#[cfg(target_os = "linux")]
 mod faults;
+#[cfg(target_os = "linux")]
 mod full_disk;
 #[cfg(target_os = "linux")]
 mod memory;

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use bytes::Bytes;
 use kafka_protocol::records::Compression;
-use walrus_testkit::frames::batch;
+use walrus_testkit::frames::{alter_request, batch};
 use walrus_testkit::text::parse_fetched;
 
 use super::client::Client;
@@ -79,6 +79,31 @@ fn batch_of(codec: u8, count: i32, body: &[u8]) -> Bytes {
     let crc = crc_fast::crc32_iscsi(&bytes[21..]);
     bytes[17..21].copy_from_slice(&crc.to_be_bytes());
     bytes.into()
+}
+
+#[test]
+fn a_topic_stores_every_batch_with_its_own_codec_and_within_its_size_limit() {
+    const MESSAGE_TOO_LARGE: i16 = 10;
+    let broker = TestBroker::start();
+    broker.client().call("REGISTER t");
+    let mut client = Client::connect(&broker);
+    let set = |client: &mut Client, name, value| {
+        assert_eq!(client.call(&alter_request("t", name, Some(value)), 1).responses[0].error_code, 0);
+    };
+    let value = "x".repeat(70_000);
+    let records = encoded(&[&value]);
+    for (stored, name) in (0..).zip(["uncompressed", "gzip", "snappy", "lz4", "zstd"]) {
+        set(&mut client, "compression.type", name);
+        for (sent, codec, compress) in CODECS {
+            let offset = client.produce("t", batch_of(codec, 1, &compress(&records))).base_offset;
+            assert_eq!(client.fetch("t", offset, 0).records.expect("a batch")[22] & 7, stored, "{sent} to {name}");
+            assert!(broker.client().fetch_all("t", offset as u64) == [(offset as u64, value.clone().into_bytes())]);
+        }
+    }
+    set(&mut client, "max.message.bytes", "10000");
+    assert_eq!(client.produce("t", batch_of(0, 1, &records)).error_code, MESSAGE_TOO_LARGE, "as it is sent");
+    set(&mut client, "compression.type", "uncompressed");
+    assert_eq!(client.produce("t", batch_of(1, 1, &gzip(&records))).error_code, MESSAGE_TOO_LARGE, "as it is stored");
 }
 
 #[test]

@@ -22,7 +22,7 @@ const NO_PERIODIC_FSYNC: [&str; 2] = ["--flush-interval-ms", "3600000"];
 fn reboot(dir: &Path) {
     let path = dir.join("store.json");
     let text = std::fs::read_to_string(&path).expect("store.json is readable");
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot id");
+    let boot = walrus_common::platform::Platform::default().disk.boot_id();
     std::fs::write(&path, text.replace(boot.trim(), "another-boot")).expect("writable");
 }
 

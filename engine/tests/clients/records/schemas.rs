@@ -37,7 +37,7 @@ fn records_are_decoded_or_else_shown_in_hex_with_one_warning() {
     assert_eq!(values, "{\"item\":\"tea\"}\n0x000000002a08\n0x000000002a08\n{\"item\":\"jam\"}\ntext\n");
     assert_eq!((code, warnings.lines().count()), (Some(0), 1), "{warnings}");
     assert!(warnings.contains("schema 42: it ends too early") && warnings.contains("offset 1 of a/0"), "{warnings}");
-    assert_eq!(registry.requests().len(), 2);
+    assert_eq!(registry.requests().len(), 3, "two schemas, and the subjects for the keys of 8 bytes");
 
     assert!(cli.run(&format!("{consume} -v -n 1")).ends_with(" key=\"k1\"  {\"item\":\"tea\"}\n"));
     assert_eq!(cli.run(&format!("{consume} --raw -n 1")), "\0\0\0\0*\x06tea");

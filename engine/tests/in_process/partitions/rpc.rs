@@ -51,7 +51,7 @@ fn the_successor_of_a_recovered_segment_does_not_start_out_suspect() {
     let identity = dir.path().join("store.json");
     let left = std::fs::read_to_string(&identity).expect("is there");
     drop(store);
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("Linux");
+    let boot = walrus_common::platform::Platform::default().disk.boot_id();
     assert!(left.contains(boot.trim()));
     std::fs::write(&identity, left.replace(boot.trim(), "another-boot")).expect("is written");
 

@@ -300,8 +300,8 @@ pub fn describe_broker(defaults: &Defaults<'_>) -> Vec<Entry> {
         own("offsets.retention.minutes", int, retention_minutes.to_string()),
         own("transaction.max.timeout.ms", int, node.transaction_max_timeout_ms.to_string()),
         describe_replicas(defaults),
-        // Kafka UI chooses features by this version.
-        own("inter.broker.protocol.version", Kind::Word(&[]), "2.4".to_owned()),
+        // Kafka UI chooses features by this version. It needs 2.6 for quotas.
+        own("inter.broker.protocol.version", Kind::Word(&[]), "2.6".to_owned()),
     ];
     let topic = defaults.new_topic(TopicSettings::default());
     entries.extend(SETTINGS.iter().filter_map(|setting| {

@@ -15,6 +15,7 @@ use super::{Defaults, Source};
 pub(super) const UNLIMITED: &str = "9223372036854775807";
 
 const NO_EFFECT: &str = "None.";
+const NO_INDEX_FILES: &str = "None. There are no index files, and a full index never ends a segment.";
 const ALL_ARE_THROTTLED: &str = "None. The brokers' replication throttles apply to all replicas, listed or not.";
 
 type Check = fn(&str, &Config) -> Result<(), String>;
@@ -164,22 +165,28 @@ pub(super) static SETTINGS: &[Setting] = &[
     setting("errors.deadletterqueue.group.enable", "", Kind::Boolean, "false")
         .effect("Allows share groups to name the topic as their dead-letter topic."),
     setting("compression.gzip.level", "compression.gzip.level", Kind::Int(-1, 9), "-1")
+        .effect("With `gzip`: up to 6 selects level 6, and above that level 8.")
         .check(|value, _| if value == "0" { Err("expected 1 to 9, or -1 for the default".into()) } else { Ok(()) }),
-    setting("compression.lz4.level", "compression.lz4.level", Kind::Int(1, 17), "9"),
+    setting("compression.lz4.level", "compression.lz4.level", Kind::Int(1, 17), "9")
+        .effect("With `lz4`: above 9 selects a slower encoder that compresses more."),
     setting("compression.type", "compression.type", CODECS, "producer")
-        .effect("None. Batches keep the producer's compression."),
-    setting("compression.zstd.level", "compression.zstd.level", Kind::Int(-131_072, 22), "3"),
-    setting("file.delete.delay.ms", "log.segment.delete.delay.ms", Kind::Long(0), "60000"),
+        .effect("Unless `producer`, the leader converts each Kafka producer's batch to this codec."),
+    setting("compression.zstd.level", "compression.zstd.level", Kind::Int(-131_072, 22), "3")
+        .effect("With `zstd`: up to 3 selects level 3, and above that level 9."),
+    setting("file.delete.delay.ms", "log.segment.delete.delay.ms", Kind::Long(0), "60000")
+        .effect("None. A reader keeps its file open, so no deletion has to wait for it."),
     setting("follower.replication.throttled.replicas", "", Kind::Replicas, "").effect(ALL_ARE_THROTTLED),
-    setting("index.interval.bytes", "log.index.interval.bytes", int(0), "4096"),
+    setting("index.interval.bytes", "log.index.interval.bytes", int(0), "4096").effect(NO_INDEX_FILES),
     setting("leader.replication.throttled.replicas", "", Kind::Replicas, "").effect(ALL_ARE_THROTTLED),
-    setting("preallocate", "log.preallocate", Kind::Boolean, "false"),
+    setting("preallocate", "log.preallocate", Kind::Boolean, "false")
+        .effect("None. The store reserves space as a segment grows."),
     setting("remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Kind::Long(-1), "-1")
         .effect("None. With tiering, other values are rejected."),
     setting("remote.copy.lag.ms", "log.remote.copy.lag.ms", Kind::Long(-1), "0")
         .effect("None. With tiering, other values are rejected."),
-    setting("segment.index.bytes", "log.index.size.max.bytes", int(4), "10485760"),
-    setting("segment.jitter.ms", "log.roll.jitter.ms", Kind::Long(0), "0"),
+    setting("segment.index.bytes", "log.index.size.max.bytes", int(4), "10485760").effect(NO_INDEX_FILES),
+    setting("segment.jitter.ms", "log.roll.jitter.ms", Kind::Long(0), "0")
+        .effect("None. Segments roll over at `segment.ms`, which every jitter allows."),
     setting("unclean.leader.election.enable", "unclean.leader.election.enable", Kind::Boolean, "false")
         .effect("None. Recovery waits for the replicas, and reports any possible loss."),
 ];

@@ -63,6 +63,8 @@ impl Status {
             expired_certificates: expired_certificates(broker),
             unreadable_replicas: log.unreadable_replicas().len() as u64,
             failing,
+            stored_bytes: (broker.context.metadata.level() >= Level::JOB_REPORTS)
+                .then(|| log.partitions().all().iter().filter_map(|partition| log.stored_bytes(partition)).sum()),
         }
     }
 

@@ -36,7 +36,11 @@ impl Bootstrap {
 
     /// Returns once the broker has answered a request. Fails after [`START_TIMEOUT`].
     pub(crate) fn connect(&self) -> Result<Cluster, Failure> {
-        let mut backoff = Backoff::new(START_TIMEOUT);
+        self.connect_within(START_TIMEOUT)
+    }
+
+    pub(super) fn connect_within(&self, timeout: Duration) -> Result<Cluster, Failure> {
+        let mut backoff = Backoff::new(timeout);
         loop {
             match Cluster::connect(&self.config()) {
                 Ok(cluster) => return Ok(cluster),

@@ -1,6 +1,7 @@
-//! `kafka-cluster.sh` and `kafka-broker-api-versions.sh`, which mostly serve as health checks.
+//! `kafka-cluster.sh`, `kafka-broker-api-versions.sh` and `cub`, which mostly serve as health checks.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::{ApiKey, ApiVersionsRequest};
@@ -21,6 +22,27 @@ impl ClusterCommand {
         let ClusterCommand::ClusterId(bootstrap) = self;
         let id = bootstrap.connect()?.metadata(Some(&[]))?.cluster_id.unwrap_or_default();
         Ok(writeln!(io::stdout(), "Cluster ID: {id}")?)
+    }
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum CubCommand {
+    /// Wait until the broker answers
+    KafkaReady {
+        #[command(flatten)]
+        bootstrap: Bootstrap,
+        /// Number of brokers to wait for; this image has one
+        #[arg(value_parser = ["1"])]
+        brokers: String,
+        /// Seconds to wait
+        timeout: u32,
+    },
+}
+
+impl CubCommand {
+    pub(super) fn run(&self) -> Result<(), Failure> {
+        let CubCommand::KafkaReady { bootstrap, timeout, .. } = self;
+        bootstrap.connect_within(Duration::from_secs((*timeout).into())).map(drop)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The programs of the image that replaces `apache/kafka`: its start script, and Kafka's scripts without Java.
+//! The programs of the image that replaces Kafka's images: its start script, and Kafka's scripts without Java.
 //!
 //! Each of those files calls `walrus-cli kafka-image <its own name>`. Kafka defines their options and their output, so
 //! they share no flags with the other commands. The doc comments on the clap types are the `--help` text.
@@ -29,7 +29,11 @@ pub(crate) const COMMAND: &str = "kafka-image";
 #[command(multicall = true)]
 enum Script {
     /// Start Walrus with the settings in Kafka's environment variables
+    #[command(alias = "launch")]
     Run,
+    /// Wait for the broker. This is Walrus's subset of Confluent's tool
+    #[command(subcommand)]
+    Cub(cluster::CubCommand),
     /// List, describe, create and delete topics. This is Walrus's subset of Kafka's script
     #[command(name = "kafka-topics")]
     Topics(topics::TopicsArgs),
@@ -57,6 +61,7 @@ pub(crate) fn main() -> ExitCode {
     let output = Output::new(false, false, ColorChoice::Auto);
     let result = match Script::parse_from(std::env::args_os().skip(2)) {
         Script::Run => run::start_broker(&output),
+        Script::Cub(command) => command.run(),
         Script::Topics(args) => args.run(),
         Script::Cluster(command) => command.run(),
         Script::ApiVersions(bootstrap) => cluster::print_api_versions(&bootstrap),

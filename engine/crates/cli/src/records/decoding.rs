@@ -21,6 +21,8 @@ pub(super) struct Field {
     pub(super) id: SchemaId,
     /// `None` if it cannot be decoded.
     pub(super) json: Option<String>,
+    /// The name of its Protobuf message.
+    pub(super) message_type: Option<String>,
 }
 
 /// The parts of a record that name a schema. The default stands for a record that was not looked at.
@@ -66,10 +68,14 @@ impl SchemaDecoder {
     pub(super) fn decode<'r>(&mut self, place: Place<'_>, record: &RecordView<'r>) -> Decoded {
         let mut field = |part, bytes: Option<&'r [u8]>| {
             let framed = Framed::find(part, bytes?, record.headers.pairs())?;
-            let id = framed.id();
-            let schema = self.registry.cached(id).unwrap_or_else(|| self.runtime.block_on(self.registry.load(id)));
-            let json = schema.and_then(|schema| schema.decode(&framed, MEMORY_BYTES));
-            Some(Field { id, json: json.inspect_err(|error| self.warn(error, place)).ok() })
+            let lookup = framed.lookup(place.topic);
+            let schema =
+                self.registry.cached(&lookup).unwrap_or_else(|| self.runtime.block_on(self.registry.load(lookup)));
+            let document = schema.and_then(|schema| schema.decode(&framed, MEMORY_BYTES));
+            let (json, message_type) = document
+                .inspect_err(|error| self.warn(error, place))
+                .map_or((None, None), |it| (Some(it.json), it.message_type));
+            Some(Field { id: framed.id(), json, message_type })
         };
         Decoded { key: field(Part::Key, record.key), value: field(Part::Value, record.value) }
     }

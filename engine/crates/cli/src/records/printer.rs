@@ -206,11 +206,15 @@ impl<'a> Printer<'a> {
     /// Like [`Printer::member`], for a key or a value. A decoded one gets other names, which `produce --json` rejects.
     /// Otherwise it would store the JSON in place of the original bytes.
     fn part(&self, out: &mut Vec<u8>, opening: &[u8], bytes: Option<&[u8]>, field: Option<&Field>) -> io::Result<()> {
-        let Some(Field { id, json }) = field else { return self.member(out, opening, bytes) };
+        let Some(Field { id, json, message_type }) = field else { return self.member(out, opening, bytes) };
         out.write_all(opening)?;
         match id {
             SchemaId::Number(_) => write!(out, r#"_schema_id":{id}"#)?,
             SchemaId::Guid(_) => write!(out, r#"_schema_id":"{id}""#)?,
+        }
+        if let Some(name) = message_type {
+            out.write_all(opening)?;
+            write!(out, r#"_type":{}"#, serde_json::Value::from(name.as_str()))?;
         }
         out.write_all(opening)?;
         match json {

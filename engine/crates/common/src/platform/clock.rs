@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::clock_gettime;
 
 /// A reading of one machine's monotonic clock, in nanoseconds from an arbitrary origin. Instants from different
 /// machines cannot be compared.
@@ -40,15 +40,9 @@ impl BootClock {
     }
 }
 
-/// On systems without `CLOCK_BOOTTIME`, `CLOCK_MONOTONIC` is relied on to include time spent in suspend.
-#[cfg(target_os = "linux")]
-const CLOCK: ClockId = ClockId::Boottime;
-#[cfg(not(target_os = "linux"))]
-const CLOCK: ClockId = ClockId::Monotonic;
-
 impl Clock for BootClock {
     fn now(&self) -> Instant {
-        let time = clock_gettime(CLOCK);
+        let time = clock_gettime(super::os::CLOCK);
         Instant(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
     }
 }

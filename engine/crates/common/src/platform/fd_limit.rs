@@ -21,8 +21,9 @@ const NODE: u64 = 256;
 /// does not.
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
+    let current = limit.maximum.into_iter().chain(super::os::open_files_max()).min();
     // On failure the old limit stays in effect.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let _ = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
 }
 
 /// Returns the maximum number of descriptors that the process may have open.

@@ -8,10 +8,13 @@ pub mod disk;
 pub mod exec;
 pub mod fd_limit;
 #[cfg(target_os = "linux")]
-mod mount;
+mod linux;
+#[cfg(target_os = "macos")]
+mod macos;
 pub mod net;
 pub mod nss;
 pub mod page_cache;
+mod portable;
 pub mod random;
 #[cfg(not(feature = "sim"))]
 mod resolver;
@@ -20,6 +23,10 @@ use std::sync::Arc;
 
 use self::clock::{BootClock, Clock};
 use self::disk::{Disk, RealDisk};
+#[cfg(target_os = "linux")]
+use self::linux as os;
+#[cfg(target_os = "macos")]
+use self::macos as os;
 
 /// The clock and disk of a node. Tests substitute their own.
 #[derive(Clone)]

@@ -11,14 +11,16 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use walrus_common::records::kafka::{Decoder, DecoderLimits};
+use tokio::sync::{Mutex as AsyncMutex, MutexGuard, OwnedSemaphorePermit, Semaphore};
+use walrus_common::records::kafka::{Decoder, DecoderLimits, Recompressor};
 
 use crate::budget::turns::{self, Queue};
 
 /// Maximum memory of all decoders, as documented in `docs/operating.md`.
 pub(crate) const BUDGET_BYTES: usize = 144 << 20;
 
+/// Number of batches that can be converted to their topic's codec at once.
+const RECOMPRESSORS: usize = 4;
 const SMALL_DECODERS: usize = 8;
 /// Enough for the batches that clients send with their default settings.
 const SMALL: DecoderLimits = DecoderLimits { block_bytes: 8 << 20, window_bytes: 1 << 20, output_bytes: 16 << 20 };
@@ -31,16 +33,23 @@ pub struct Decoders {
     large: Arc<Semaphore>,
     /// Small decoders that are not in use, with their buffers. The large one is freed after each use.
     idle: Arc<Mutex<Vec<Decoder>>>,
+    recompressors: Box<[AsyncMutex<Recompressor>; RECOMPRESSORS]>,
 }
 
 impl Default for Decoders {
     fn default() -> Self {
         let (small, large) = (Arc::new(Semaphore::new(SMALL_DECODERS)), Arc::new(Semaphore::new(1)));
-        Decoders { small, large, idle: Arc::default() }
+        Decoders { small, large, idle: Arc::default(), recompressors: Box::default() }
     }
 }
 
 impl Decoders {
+    /// Waits for any recompressor. Take the decoder first, and wait for nothing while holding the result: all topics
+    /// with a codec of their own would wait too.
+    pub async fn recompressor(&self) -> MutexGuard<'_, Recompressor> {
+        futures_util::future::select_all(self.recompressors.iter().map(|it| Box::pin(it.lock()))).await.0
+    }
+
     /// Releases the permit's decoder and waits for the next larger one.
     ///
     /// # Panics

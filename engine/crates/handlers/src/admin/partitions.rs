@@ -15,7 +15,6 @@ use walrus_server::kafka::messages::partitions::{
     DeleteRecordsTopicResult, DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse,
     DescribeLogDirsResult, DescribeLogDirsTopic,
 };
-use walrus_store::Segment;
 
 use super::mutation_quota::{CREATE_PARTITIONS_VERSION, MutationQuota};
 use super::topics::check_nodes;
@@ -91,11 +90,7 @@ pub(crate) async fn describe_log_dirs(
         let (name, number) = split_partition(&partition.name);
         let partition_index = number as i32;
         if requested.as_ref().is_none_or(|requested| requested.contains(&(name, partition_index))) {
-            let replicas = partition.local_replicas();
-            if replicas.is_empty() {
-                continue;
-            }
-            let partition_size = replicas.iter().map(Segment::size_bytes).sum::<u64>() as i64;
+            let Some(partition_size) = log.stored_bytes(&partition).map(u64::cast_signed) else { continue };
             let described = DescribeLogDirsPartition { partition_index, partition_size, ..Default::default() };
             sizes.entry(name.to_owned()).or_default().push(described);
         }

@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::level::is_default;
+use walrus_common::records::kafka::Compression;
 use walrus_common::types::{AckPolicy, Durability, Rotation};
 use walrus_store::format::DATA_START;
 
@@ -114,6 +115,9 @@ pub struct AppendRules {
     /// See [`TopicConfig::is_mirror`]. Only [`TopicConfig::effective_rules`] sets it.
     #[serde(skip)]
     pub is_mirror: bool,
+    /// The codec to which producers' batches are converted. Only [`TopicConfig::effective_rules`] sets it.
+    #[serde(skip)]
+    pub compression: Option<Compression>,
 }
 
 /// The settings of a topic that is compacted.
@@ -328,6 +332,9 @@ impl TopicConfig {
             min_replicas,
             requires_keys: self.has_compact_policy(),
             is_mirror: self.is_mirror(),
+            compression: self
+                .value("compression.type")
+                .and_then(|name| Compression::new(name, self.parsed(&format!("compression.{name}.level")))),
             ..self.append
         }
     }

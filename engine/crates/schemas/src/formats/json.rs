@@ -119,21 +119,26 @@ impl Json {
         self.quoted(BigDecimal::new(BigInt::from_signed_bytes_be(unscaled), scale).to_plain_string())
     }
 
-    /// Copies a JSON document without its white space. Numbers and the order of members stay as they are.
+    /// Copies a JSON document without its white space. Numbers and the order of members stay as they are. Strings
+    /// are written as for the other formats, so that a search does not depend on what the serializer escapes.
     pub(super) fn copy(&mut self, document: &str) -> Result<(), String> {
-        serde_json::from_str::<IgnoredAny>(document).map_err(|error| format!("it is not JSON: {error}"))?;
-        let mut is_in_string = false;
-        let mut is_escaped = false;
-        for letter in document.chars() {
+        let invalid = |error: serde_json::Error| format!("it is not JSON: {error}");
+        serde_json::from_str::<IgnoredAny>(document).map_err(invalid)?;
+        let mut rest = document;
+        while let Some(letter) = rest.chars().next() {
+            let mut bytes = letter.len_utf8();
             match letter {
-                '[' | '{' if !is_in_string => self.open(letter)?,
-                ']' | '}' if !is_in_string => self.close(letter)?,
-                _ if !is_in_string && letter.is_whitespace() => {}
-                _ if is_control(letter) => self.escape(letter)?,
+                '[' | '{' => self.open(letter)?,
+                ']' | '}' => self.close(letter)?,
+                '"' => {
+                    let mut strings = serde_json::Deserializer::from_str(rest).into_iter::<String>();
+                    self.string(&strings.next().expect("a string begins here").map_err(invalid)?)?;
+                    bytes = strings.byte_offset();
+                }
+                _ if letter.is_whitespace() => {}
                 _ => self.write_char(letter).map_err(|_| TOO_LARGE)?,
             }
-            is_in_string ^= letter == '"' && !is_escaped;
-            is_escaped = letter == '\\' && !is_escaped;
+            rest = &rest[bytes..];
         }
         Ok(())
     }

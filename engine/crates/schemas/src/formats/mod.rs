@@ -7,7 +7,7 @@ mod protobuf;
 use self::avro::Avro;
 use self::json::Json;
 use self::protobuf::Protobuf;
-use crate::{Framed, Source};
+use crate::{Document, Framed, Source};
 
 pub(crate) const IS_AVAILABLE: bool = true;
 
@@ -44,14 +44,17 @@ impl Format {
         }
     }
 
-    pub(crate) fn decode(&self, framed: &Framed<'_>, memory_bytes: usize) -> Result<String, String> {
+    pub(crate) fn decode(&self, framed: &Framed<'_>, memory_bytes: usize) -> Result<Document, String> {
         let mut json = Json::new((JSON_BYTES_BASE + JSON_BYTES_PER_BYTE * framed.data.len()).min(memory_bytes / 2));
+        let mut message_type = None;
         match self {
             Format::Avro(avro) => avro.decode(framed.data, &mut json)?,
-            Format::Protobuf(protobuf) => protobuf.decode(framed, memory_bytes, &mut json)?,
+            Format::Protobuf(protobuf) => {
+                message_type = Some(crate::printable(&protobuf.decode(framed, memory_bytes, &mut json)?))
+            }
             Format::Json => json.copy(text(framed.data)?)?,
         }
-        Ok(json.finish())
+        Ok(Document { json: json.finish(), message_type })
     }
 }
 

@@ -58,7 +58,7 @@ async fn a_type_may_be_nested_in_a_reference_that_is_reached_twice() {
     registry.add(2, "b.Middle", "AVRO", &record("b.Middle", &json!("a.Inner")).to_string(), &["a.Base"]);
     registry.add(3, "top", "AVRO", r#"["a.Base", "b.Middle"]"#, &["b.Middle", "a.Base"]);
     assert_eq!(decode(&client(&registry.url()), 3, &[2, 0]).await.as_deref(), Ok(r#"{"b.Middle":{"f":"A"}}"#));
-    assert_eq!(registry.requests().len(), 3);
+    assert_eq!(registry.requests().len(), 4, "three schemas, and the subjects that tell their context");
 }
 
 #[tokio::test]

@@ -39,3 +39,11 @@ async fn brackets_in_a_string_do_not_count_as_nesting() {
     let document = r#"{"a":"]} ]}","b":"[{"}"#;
     assert_eq!(decode_with("JSON", "{}", document.as_bytes()).await.as_deref(), Ok(document));
 }
+
+#[tokio::test]
+async fn a_string_has_one_spelling() {
+    assert_eq!(
+        decode_with("JSON", "{}", br#"{"\u0061":"R\u0026D\/\u000a"}"#).await.as_deref(),
+        Ok(r#"{"a":"R&D/\n"}"#)
+    );
+}

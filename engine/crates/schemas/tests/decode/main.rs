@@ -7,7 +7,7 @@ mod json;
 mod protobuf;
 mod registry;
 
-use walrus_schemas::{Framed, Part, Registry};
+use walrus_schemas::{Framed, Lookup, Part, Registry};
 use walrus_testkit::registry::{FakeRegistry, framed};
 
 const MEMORY_BYTES: usize = 16 << 20;
@@ -19,8 +19,12 @@ fn client(address: &str) -> Registry {
 async fn decode(client: &Registry, id: u32, data: &[u8]) -> Result<String, String> {
     let bytes = framed(id, data);
     let framed = Framed::find(Part::Value, &bytes, std::iter::empty()).expect("it has an id");
-    let schema = client.load(framed.id()).await;
-    schema.and_then(|schema| schema.decode(&framed, MEMORY_BYTES)).map_err(|error| error.to_string())
+    let schema = client.load(framed.lookup("s")).await;
+    schema.and_then(|schema| schema.decode(&framed, MEMORY_BYTES)).map(|it| it.json).map_err(|error| error.to_string())
+}
+
+fn lookup(id: u32) -> Lookup {
+    Framed::find(Part::Value, &framed(id, &[]), std::iter::empty()).expect("it has an id").lookup("s")
 }
 
 /// Decodes a record with a schema that has no references.

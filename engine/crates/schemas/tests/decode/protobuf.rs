@@ -44,8 +44,9 @@ async fn message_indexes_choose_the_type_also_in_a_header() {
     let header = [&[1; 17][..], &[4, 2, 2]].concat();
     let headers = [(&b"__key_schema_id"[..], Some(&header[..]))];
     let framed = Framed::find(Part::Key, &[8, 7], headers.into_iter()).expect("it has an id");
-    let schema = client(&registry.url()).load(framed.id()).await.expect("the registry has it");
-    assert_eq!(schema.decode(&framed, MEMORY_BYTES).as_deref(), Ok(r#"{"c":7}"#));
+    let schema = client(&registry.url()).load(framed.lookup("s")).await.expect("the registry has it");
+    let document = schema.decode(&framed, MEMORY_BYTES).expect("is valid");
+    assert_eq!((&*document.json, document.message_type.as_deref()), (r#"{"c":7}"#, Some("B.C")));
 }
 
 #[tokio::test]
@@ -143,12 +144,38 @@ async fn a_schema_is_limited_in_its_definitions_and_names() {
 }
 
 #[tokio::test]
-async fn a_map_does_not_shift_the_indexes_of_the_types_in_a_text() {
-    let schema = r#"syntax = "proto3"; message Event { map<string, string> tags = 1;
-        message Created { int32 created = 1; } message Deleted { int32 deleted = 1; } }"#;
-    for (index, expected) in [(0, r#"{"created":7}"#), (2, r#"{"deleted":7}"#), (4, r#"{"deleted":7}"#)] {
-        assert_eq!(decode_with("PROTOBUF", schema, &[4, 0, index, 8, 7]).await.as_deref(), Ok(expected));
+async fn a_type_after_a_map_is_shown_only_if_its_index_or_its_fields_identify_it() {
+    let schema = r#"syntax = "proto2"; message Event { map<string, string> tags = 1;
+        message Created { optional int32 created = 1; optional int32 by = 2; }
+        message Deleted { optional int32 deleted = 1; optional int32 at = 3; } }"#;
+    for (index, tag, field) in [(0, 8, "created"), (4, 8, "deleted"), (2, 16, "by"), (2, 24, "at")] {
+        assert_eq!(decode_with("PROTOBUF", schema, &[4, 0, index, tag, 7]).await, Ok(format!(r#"{{"{field}":7}}"#)));
     }
+    // Both types fit, or neither does.
+    for tag in [8, 32] {
+        assert_fails(decode_with("PROTOBUF", schema, &[4, 0, 2, tag, 7]).await, "Event.Created or Event.Deleted");
+    }
+}
+
+#[tokio::test]
+async fn a_record_without_indexes_is_shown_if_it_fits_the_only_message() {
+    let schema = "message M { optional int32 n = 1; }";
+    assert_eq!(decode_with("PROTOBUF", schema, &[8, 7]).await.as_deref(), Ok(r#"{"n":7}"#));
+    assert_fails(decode_with("PROTOBUF", schema, &[16, 7]).await, "lacks the message indexes");
+    assert_fails(
+        decode_with("PROTOBUF", &format!("{schema} message N {{}}"), &[8, 7]).await,
+        "lacks the message indexes",
+    );
+}
+
+#[tokio::test]
+async fn proto2_may_lack_its_labels_and_editions_are_named_as_unsupported() {
+    let schema = r#"syntax = "proto2"; message M { int32 n = 1; int32 unset = 2; }"#;
+    assert_eq!(decode_with("PROTOBUF", schema, &[0, 8, 7]).await.as_deref(), Ok(r#"{"n":7}"#));
+    assert_fails(
+        decode_with("PROTOBUF", r#"edition = "2023"; message M {}"#, &[0]).await,
+        "editions are not supported",
+    );
 }
 
 #[tokio::test]

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use walrus_schemas::{Address, SchemaId};
+use walrus_schemas::Address;
 use walrus_testkit::registry::FakeRegistry;
 
-use super::{assert_fails, client, decode};
+use super::{assert_fails, client, decode, lookup};
 
 /// Moves the clock. It runs otherwise, or every request would time out at once.
 async fn advance(seconds: u64) {
@@ -71,7 +71,7 @@ async fn an_outage_costs_one_timeout_and_keeps_the_known_schemas() {
     registry.stall(true);
     // The caller gives up, but the load goes on.
     tokio::select! {
-        _ = client.load(SchemaId::Number(2)) => panic!("the registry does not answer"),
+        _ = client.load(lookup(2)) => panic!("the registry does not answer"),
         () = async { while registry.requests().len() < 2 { tokio::task::yield_now().await } } => {}
     }
     advance(5).await;
@@ -120,5 +120,33 @@ async fn the_cache_is_limited() {
         registry.add(id, "s", "PROTOBUF", &schema, &[]);
         assert!(decode(&client, id, &[0]).await.is_ok());
     }
-    assert!(client.cached(SchemaId::Number(1)).is_none() && client.cached(SchemaId::Number(2)).is_some());
+    assert!(client.cached(&lookup(1)).is_none() && client.cached(&lookup(2)).is_some());
+}
+
+#[tokio::test]
+async fn the_subject_selects_the_context_of_a_schema_and_of_its_references() {
+    let registry = FakeRegistry::start();
+    let unit = |symbol| format!(r#"{{"type": "enum", "name": "Unit", "symbols": ["{symbol}"]}}"#);
+    registry.add(1, "unit", "AVRO", &unit("USD"), &[]);
+    registry.add(2, "%3A.eu%3Aunit", "AVRO", &unit("EUR"), &[]);
+    registry.add(
+        3,
+        ":.eu:s-value",
+        "AVRO",
+        r#"{"type": "record", "name": "R", "fields": [{"name": "u", "type": "Unit"}]}"#,
+        &["unit"],
+    );
+    assert_eq!(decode(&client(&registry.url()), 3, &[0]).await.as_deref(), Ok(r#"{"u":"EUR"}"#));
+    assert!(registry.requests()[..2].iter().all(|request| request[0].contains("subject=s-value")));
+}
+
+#[tokio::test]
+async fn eight_bytes_are_decoded_only_with_a_schema_of_their_topic_and_part() {
+    for (subject, is_own) in [("s-value", true), (":.eu:s-a.B", true), ("s-key", false), ("s-2-value", false)] {
+        let registry = FakeRegistry::start();
+        registry.add(1, subject, "AVRO", r#""long""#, &[]);
+        let client = client(&registry.url());
+        assert!(decode(&client, 1, &[130, 1]).await.is_ok());
+        assert_eq!(decode(&client, 1, &[130, 129, 1]).await.is_ok(), is_own, "{subject}");
+    }
 }

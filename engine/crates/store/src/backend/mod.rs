@@ -2,7 +2,8 @@
 
 #[cfg(not(feature = "sim"))]
 mod blocking;
-#[cfg(all(target_os = "linux", not(feature = "sim")))]
+#[cfg(not(feature = "sim"))]
+#[cfg_attr(not(target_os = "linux"), path = "no_eventfd.rs")]
 pub(crate) mod eventfd;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;

@@ -113,6 +113,7 @@ impl Pool {
     }
 
     /// Stops counting `count` leaked chunks as in use, so that new chunks can replace them.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only io_uring needs it"))]
     pub fn write_off(&self, count: usize) {
         let free = self.inner.lock();
         self.lent.fetch_sub(count, Ordering::Relaxed);

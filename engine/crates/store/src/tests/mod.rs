@@ -113,7 +113,7 @@ fn crash(store: Store) {
 fn pretend_reboot(dir: &Path) {
     let path = dir.join("store.json");
     let text = std::fs::read_to_string(&path).unwrap();
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    let boot = walrus_common::platform::Platform::default().disk.boot_id();
     std::fs::write(&path, text.replace(boot.trim(), "another-boot")).unwrap();
 }
 
@@ -133,6 +133,11 @@ macro_rules! on_every_backend {
         }
         mod blocking_backend {
             $(#[test] $(#[$attribute])* fn $name() { super::with_backend(true, false, super::$name); })*
+        }
+        mod portable_backend {
+            $(#[test] $(#[$attribute])* fn $name() {
+                super::with_backend(true, false, |config| super::$name(crate::StoreConfig { is_portable: true, ..config }));
+            })*
         }
     };
 }

@@ -397,6 +397,9 @@ fn real_store(config: StoreConfig) -> Option<Store> {
 }
 
 pub fn batches_of_any_size_overwrite_a_reused_file_in_whole_blocks(config: StoreConfig) {
+    if config.is_portable || !cfg!(target_os = "linux") {
+        return;
+    }
     let Some(store) = real_store(config.clone()) else { return };
     // A child process of another test may have inherited a descriptor of the expired file.
     while !store.running.shared.files.reused_path(reusing().uid).exists() {

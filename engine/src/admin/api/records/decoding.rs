@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use walrus_common::records::kafka::{Clipped, ClippedRecord};
 use walrus_context::access::{Operation, Resource, Session};
-use walrus_schemas::{Framed, Part, Registry, Schema, SchemaId};
+use walrus_schemas::{Document, Framed, Lookup, Part, Registry, Schema, SchemaId};
 
 /// How long a request may wait for the registry, and how long it may spend decoding. Together they are well below the
 /// request's timeout. With a slow registry, the page therefore shows its records undecoded instead of timing out
@@ -29,12 +29,12 @@ const TOO_LARGE: &str = "the console decodes keys of up to 4 KiB and values of u
 pub(super) struct Decoded {
     pub id: SchemaId,
     /// The JSON, or why there is none. `None` if the node has no registry.
-    pub json: Option<Result<String, String>>,
+    pub json: Option<Result<Document, String>>,
 }
 
 impl Decoded {
     pub(super) fn text(&self) -> Option<&str> {
-        self.json.as_ref()?.as_deref().ok()
+        self.json.as_ref()?.as_ref().ok().map(|document| document.json.as_str())
     }
 
     pub(super) fn problem(&self) -> Option<&str> {
@@ -43,7 +43,7 @@ impl Decoded {
 }
 
 /// A schema that must be loaded before a record can be decoded.
-pub(super) struct Missing(SchemaId);
+pub(super) struct Missing(Lookup);
 
 /// The decoding state of one request. Clones share its time limits for loading and decoding.
 #[derive(Clone)]
@@ -71,20 +71,20 @@ impl Decoding {
 
     /// Loads a missing schema, or gives up at the request's deadline. Afterwards [`Decoding::decode`] no longer reports
     /// that schema as missing, unless the cache has dropped it again.
-    pub(super) async fn load(&self, Missing(id): Missing) {
+    pub(super) async fn load(&self, Missing(lookup): Missing) {
         let registry = self.registry.as_ref().expect("only a registry can miss a schema");
         let deadline = *self.spent.lock().loading_deadline.get_or_insert_with(|| Instant::now() + LOADING_TIME);
         // The result is not needed here, because the registry caches both the schema and an error.
-        let _ = timeout_at(deadline, registry.load(id)).await;
+        let _ = timeout_at(deadline, registry.load(lookup)).await;
     }
 
     /// Decodes a record's key and value. Each is `None` if it names no schema. Never waits for the registry: it fails
     /// with `Missing` if a schema has to be loaded first.
-    pub(super) fn decode(&self, record: &ClippedRecord) -> Result<[Option<Decoded>; 2], Missing> {
-        Ok([self.field(record, Part::Key)?, self.field(record, Part::Value)?])
+    pub(super) fn decode(&self, topic: &str, record: &ClippedRecord) -> Result<[Option<Decoded>; 2], Missing> {
+        Ok([self.field(topic, record, Part::Key)?, self.field(topic, record, Part::Value)?])
     }
 
-    fn field(&self, record: &ClippedRecord, part: Part) -> Result<Option<Decoded>, Missing> {
+    fn field(&self, topic: &str, record: &ClippedRecord, part: Part) -> Result<Option<Decoded>, Missing> {
         let field = if part == Part::Key { &record.key } else { &record.value };
         let Some(Clipped { start, bytes }) = field else { return Ok(None) };
         let headers = record.headers.iter().map(|(name, value)| (&*name.start, value.as_ref().map(|it| &*it.start)));
@@ -92,17 +92,18 @@ impl Decoding {
         let id = framed.id();
         let Some(registry) = &self.registry else { return Ok(Some(Decoded { id, json: None })) };
         let is_late = || self.spent.lock().loading_deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        let json = match registry.cached(id) {
+        let lookup = framed.lookup(topic);
+        let json = match registry.cached(&lookup) {
             _ if (start.len() as u64) < *bytes => Err(TOO_LARGE.to_owned()),
             None if is_late() => Err(SLOW_REGISTRY.to_owned()),
-            None => return Err(Missing(id)),
+            None => return Err(Missing(lookup)),
             Some(Err(error)) => Err(error.to_string()),
             Some(Ok(schema)) => self.json(&schema, &framed),
         };
         Ok(Some(Decoded { id, json: Some(json) }))
     }
 
-    fn json(&self, schema: &Schema, framed: &Framed<'_>) -> Result<String, String> {
+    fn json(&self, schema: &Schema, framed: &Framed<'_>) -> Result<Document, String> {
         // Check the permission first, because even the error message about an invalid schema can quote the schema.
         if !self.may_see(framed.id(), schema) {
             return Err(format!("schema {} has no subject of a topic that you may read", framed.id()));
@@ -117,18 +118,8 @@ impl Decoding {
     }
 
     fn may_see(&self, id: SchemaId, schema: &Schema) -> bool {
-        // A subject belongs to `TOPIC` if it has the form `TOPIC-key`, `TOPIC-value` or `TOPIC-NAMESPACE.RECORD`. Any
-        // other subject is treated as the name of a topic.
-        let is_suffix = |suffix: &str| matches!(suffix, "key" | "value") || suffix.contains('.');
-        let is_readable = |subject: &String| {
-            let topic = subject
-                .rsplit_once('-')
-                .filter(|(_, suffix)| is_suffix(suffix))
-                .map_or(subject.as_str(), |(topic, _)| topic);
-            self.session.allows(Operation::Read, Resource::Topic(topic))
-        };
         self.session.principal().is_none()
             || matches!(id, SchemaId::Guid(_))
-            || schema.subjects().iter().any(is_readable)
+            || schema.topics().any(|topic| self.session.allows(Operation::Read, Resource::Topic(topic)))
     }
 }

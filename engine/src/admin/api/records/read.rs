@@ -9,12 +9,12 @@ use tokio::time::Instant;
 use walrus_broker::Broker;
 use walrus_common::platform::exec;
 use walrus_common::records::kafka::{self, ClipLimits, Clipped, ClippedRecord, Decoder, Filter, RecordReader, Scanner};
-use walrus_common::types::Offset;
+use walrus_common::types::{Offset, split_partition};
 use walrus_context::error::BrokerError;
 use walrus_context::memory::decompression::DecoderPermit;
 use walrus_partitions::partition::Partition;
 use walrus_partitions::read::{ReadRequest, Records};
-use walrus_schemas::SchemaId;
+use walrus_schemas::{Document, SchemaId};
 
 use super::decoding::{Decoded, Decoding, Missing};
 use super::{DETAIL, PREVIEW};
@@ -70,8 +70,8 @@ impl Viewer {
     }
 
     /// Takes the record that the scanner has just returned. Returns `None` if it does not match.
-    fn view(&mut self, offset: Offset, mut record: ClippedRecord) -> Result<Option<Message>, Missing> {
-        let [key, value] = self.decoding.decode(&record)?;
+    fn view(&mut self, topic: &str, offset: Offset, mut record: ClippedRecord) -> Result<Option<Message>, Missing> {
+        let [key, value] = self.decoding.decode(topic, &record)?;
         let [key_json, value_json] = [&key, &value].map(|field| field.as_ref().and_then(Decoded::text));
         if !self.filter.matches_decoded(self.scanner.met(), key_json, value_json) {
             if let Some(problem) = key.iter().chain(&value).find_map(Decoded::problem) {
@@ -94,15 +94,24 @@ struct Shown {
     stored_bytes: u64,
     schema: Option<SchemaId>,
     is_decoded: bool,
+    message_type: Option<String>,
     problem: Option<String>,
 }
 
 impl Shown {
     fn new(stored: Clipped, decoded: Option<Decoded>, bytes_max: usize) -> Self {
         let schema = decoded.as_ref().map(|decoded| decoded.id);
-        let mut shown = Shown { stored_bytes: stored.bytes, content: stored, schema, is_decoded: false, problem: None };
+        let mut shown = Shown {
+            stored_bytes: stored.bytes,
+            content: stored,
+            schema,
+            is_decoded: false,
+            message_type: None,
+            problem: None,
+        };
         match decoded.and_then(|decoded| decoded.json) {
-            Some(Ok(json)) => {
+            Some(Ok(Document { json, message_type })) => {
+                shown.message_type = message_type;
                 shown.content = Clipped { bytes: json.len() as u64, start: json.into_bytes() };
                 shown.is_decoded = true;
             }
@@ -119,6 +128,7 @@ impl Shown {
         let mut described = if self.is_decoded { field(&self.content) } else { binary(&self.content) };
         described["bytes"] = self.stored_bytes.into();
         described["schema"] = schema.to_string().into();
+        described["type"] = self.message_type.as_deref().into();
         described["problem"] = self.problem.as_deref().into();
         described
     }
@@ -206,12 +216,13 @@ pub(super) async fn scan(
     count: u64,
     viewer: &mut Viewer,
 ) -> Result<(Vec<Message>, Offset), BrokerError> {
+    let (topic, _) = split_partition(&partition.name);
     let mut permit = DecoderPermit::default();
     loop {
         let read = broker.fetch(partition, ReadRequest::batches(range.start, max_records, READ_BYTES)).await?;
         let mut missing = None;
         let (messages, next) =
-            exec::block_in_place(|| decode(&read, range, count, viewer, permit.decoder(), &mut missing));
+            exec::block_in_place(|| decode(topic, &read, range, count, viewer, permit.decoder(), &mut missing));
         // Drop the records before waiting for a decoder or for the registry, so that a waiting request holds no memory
         // for them. They are read again afterwards.
         drop(read);
@@ -234,6 +245,7 @@ pub(super) async fn scan(
 /// Returns the first `count` matches of `read` that are in `range`, and the offset at which to continue. Stops before
 /// a record whose schema is not cached, and sets `missing`.
 fn decode(
+    topic: &str,
     read: &Records,
     range: &Range<Offset>,
     count: u64,
@@ -267,7 +279,7 @@ fn decode(
                 }
             };
             match record.filter(|_| (next..range.end).contains(&offset)) {
-                Some(record) if is_readable => match viewer.view(offset, record) {
+                Some(record) if is_readable => match viewer.view(topic, offset, record) {
                     Ok(message) => messages.extend(message),
                     Err(schema) => {
                         *missing = Some(schema);

@@ -5,9 +5,7 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 use walrus_client::protocol::ErrorCode;
-use walrus_client::protocol::status::{
-    ClusterReport, Health, ImpairedPartitions, Member, Problem, ProblemKind, Severity, problems,
-};
+use walrus_client::protocol::status::{ClusterReport, Health, ImpairedPartitions, Member, Problem, Severity, problems};
 use walrus_common::collections::CollectOrdered;
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
@@ -84,7 +82,7 @@ impl Status {
         let details = problems(&report);
         for node in &mut nodes {
             let mut own = details.iter().filter(|problem| problem.node_id == Some(node.id));
-            node.state = own.find_map(|problem| node_state(problem.kind)).unwrap_or(node.state);
+            node.state = own.find_map(|problem| problem.kind.node_state()).unwrap_or(node.state);
         }
         let texts = |are_notes: bool| {
             let wanted = details.iter().filter(|problem| (problem.severity == Severity::Note) == are_notes);
@@ -201,30 +199,4 @@ fn ask_nodes(session: &Session, members: &mut [Member], own: &NodeStatus) -> Res
         }
     };
     Ok(members.iter_mut().map(row).collect())
-}
-
-/// Returns what the table shows for a node with this problem, if the problem keeps it from taking partitions.
-pub(super) fn node_state(kind: ProblemKind) -> Option<&'static str> {
-    match kind {
-        ProblemKind::DiskSlow => Some("disk-slow"),
-        ProblemKind::ThreadsStuck => Some("stuck"),
-        ProblemKind::NodeDown => Some("down"),
-        ProblemKind::NodeExcluded => Some("excluded"),
-        ProblemKind::NodeUnreachable => Some("unreachable"),
-        ProblemKind::NodeNotReady => Some("not-ready"),
-        ProblemKind::DiskFull => Some("disk-full"),
-        ProblemKind::ReplicasUnreadable => Some("disk-errors"),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_problem_that_keeps_a_node_from_serving_is_its_state() {
-        let kinds = [ProblemKind::NodeUnreachable, ProblemKind::NodeNotReady, ProblemKind::BucketUnusable];
-        assert_eq!(kinds.map(node_state), [Some("unreachable"), Some("not-ready"), None]);
-    }
 }

@@ -14,7 +14,6 @@ use walrus_common::types::NodeId;
 use walrus_raft::node_of;
 
 use super::nodes;
-use super::status::node_state;
 use crate::admin::{count, parse_reply};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
@@ -123,7 +122,7 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
             member
         });
         let found = problems(&ClusterReport { nodes: members.collect(), ..ClusterReport::default() });
-        if let Some(problem) = found.into_iter().find(|problem| node_state(problem.kind).is_some()) {
+        if let Some(problem) = found.into_iter().find(|problem| problem.kind.node_state().is_some()) {
             return Ok(ControlFlow::Continue(problem.text));
         }
         let leader = all.iter().find(|(id, status)| status.raft.current_leader.map(node_of) == Some(**id));

@@ -9,6 +9,15 @@ use crate::kafka_image::boolean;
 
 pub(super) struct Environment(BTreeMap<String, String>);
 
+/// The image for which the variables were written, as far as it matters for the default listeners.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Image {
+    /// Also Confluent's without ZooKeeper, which must list its listeners.
+    Apache,
+    Confluent,
+    Bitnami,
+}
+
 /// Returns the failure for a variable or file that the image cannot honour. Its exit code is 2.
 pub(super) fn refusal(name: &str, problem: &str) -> Failure {
     Failure::Usage(format!("{name}: {problem}"))
@@ -23,6 +32,32 @@ impl Environment {
             (name, value.trim().to_owned())
         });
         Environment(normalized.filter(|(_, value)| !value.is_empty()).collect_ordered())
+    }
+
+    /// Call this before any variable is read or renamed.
+    pub(super) fn image(&self) -> Image {
+        if self.has("ALLOW_PLAINTEXT_LISTENER") || self.has("KAFKA_CFG_ZOOKEEPER_CONNECT") {
+            return Image::Bitnami;
+        }
+        if self.has(super::ZOOKEEPER) { Image::Confluent } else { Image::Apache }
+    }
+
+    /// Renames Bitnami's `KAFKA_CFG_X` to `KAFKA_X`. Fails if both are set and differ, because the images do not agree on
+    /// which one counts.
+    pub(super) fn adopt_bitnami_names(&mut self) -> Result<(), Failure> {
+        let own: Vec<_> = self.0.extract_if(.., |name, _| name.starts_with("KAFKA_CFG_")).collect();
+        for (name, value) in own {
+            let plain = name.replacen("_CFG", "", 1);
+            if *self.0.entry(plain.clone()).or_insert_with(|| value.clone()) != value {
+                return Err(refusal(&name, &format!("differs from {plain}; remove one of them")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a number without counting the variable as used.
+    pub(super) fn peek_number(&self, name: &str) -> Option<i64> {
+        self.0.get(name)?.parse().ok()
     }
 
     pub(super) fn has(&self, name: &str) -> bool {

@@ -1,6 +1,6 @@
 //! Translates Kafka's listeners into `--listener` flags.
 
-use super::environment::{Environment, refusal};
+use super::environment::{Environment, Image, refusal};
 use super::{Flag, USE_SECURE_MODE};
 use crate::failure::Failure;
 
@@ -35,13 +35,22 @@ impl Endpoint {
     }
 }
 
-/// Returns one flag for each listener that is not the controller's.
-pub(super) fn translate(variables: &mut Environment, hostname: &str) -> Result<Vec<Flag>, Failure> {
+/// Returns one flag for each listener that is not the controller's. Without `KAFKA_LISTENERS`, Confluent's image
+/// listens on the advertised ports, and the others on 9092.
+pub(super) fn translate(variables: &mut Environment, hostname: &str, image: Image) -> Result<Vec<Flag>, Failure> {
     let mut bound = take_endpoints(variables, LISTENERS)?;
     let mut advertised = take_endpoints(variables, ADVERTISED)?;
+    if bound.is_empty() && image == Image::Confluent {
+        bound.extend(advertised.iter().map(|it| Endpoint {
+            name: it.name.clone(),
+            host: String::new(),
+            port: it.port,
+        }));
+    }
     if bound.is_empty() {
         bound.push(Endpoint::default_on(""));
-        if advertised.is_empty() {
+        // Bitnami's image advertises the container's host name, which other containers can reach.
+        if advertised.is_empty() && image != Image::Bitnami {
             advertised.push(Endpoint::default_on("localhost"));
         }
     }

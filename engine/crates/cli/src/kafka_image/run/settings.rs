@@ -25,7 +25,11 @@ const FLAGS: [(&str, &str); 5] = [
 ];
 
 /// Properties that `--topic-default` accepts under Kafka's names.
-const TOPIC_DEFAULTS: [&str; 12] = [
+const TOPIC_DEFAULTS: [&str; 16] = [
+    "compression.type",
+    "compression.gzip.level",
+    "compression.lz4.level",
+    "compression.zstd.level",
     "log.retention.bytes",
     "log.segment.bytes",
     "log.cleanup.policy",

@@ -8,12 +8,12 @@ fn variables(text: &str) -> Environment {
 
 /// Returns the rest of each argument that starts with `prefix`.
 fn values(text: &str, prefix: &str) -> Vec<String> {
-    let arguments = translate(&mut variables(text), "box", |_| false).expect(text);
+    let arguments = translate(&mut variables(text), "box", APACHE_DATA_DIR, |_| false).expect(text);
     arguments.iter().filter_map(|argument| argument.strip_prefix(prefix)).map(str::to_owned).collect()
 }
 
 fn refused(text: &str, exists: fn(&Path) -> bool) -> String {
-    match translate(&mut variables(text), "box", exists) {
+    match translate(&mut variables(text), "box", APACHE_DATA_DIR, exists) {
         Err(Failure::Usage(message)) => message,
         other => panic!("{text}: {other:?}"),
     }
@@ -71,7 +71,7 @@ fn values_are_read_as_kafka_reads_them() {
 #[test]
 fn only_kafkas_variables_without_an_effect_are_reported() {
     let mut variables = variables("PATH=/bin; CLUSTER_ID=a; KAFKA_NODE_ID=0; KAFKA_NUM_PARTITIONS=2");
-    translate(&mut variables, "box", |_| false).expect("is valid");
+    translate(&mut variables, "box", APACHE_DATA_DIR, |_| false).expect("is valid");
     assert_eq!(variables.unused(), ["CLUSTER_ID", "KAFKA_NODE_ID"]);
 }
 
@@ -88,8 +88,11 @@ fn a_variable_that_cannot_be_honoured_is_refused_by_name() {
         "KAFKA_CONTROLLER_QUORUM_VOTERS=1@a:1,2@b:1",
         "KAFKA_CONTROLLER_QUORUM_BOOTSTRAP_SERVERS=a:1,b:1",
         "KAFKA_PROCESS_ROLES=broker",
-        "KAFKA_ZOOKEEPER_CONNECT=zookeeper:2181",
-        "KAFKA_CFG_LISTENERS=PLAINTEXT://:9092",
+        "KAFKA_ADVERTISED_HOST_NAME=kafka",
+        "KAFKA_BROKER_ID=2; KAFKA_ZOOKEEPER_CONNECT=z:1",
+        "KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR=3; KAFKA_CFG_ZOOKEEPER_CONNECT=z:1",
+        "KAFKA_AUTHORIZER_CLASS_NAME=; KAFKA_CFG_AUTHORIZER_CLASS_NAME=A",
+        "KAFKA_CFG_LISTENERS=PLAINTEXT://:9092; KAFKA_LISTENERS=PLAINTEXT://:1",
         "KAFKA_MESSAGE_MAX_BYTES=2147483647",
         "KAFKA_NUM_PARTITIONS=many",
         "KAFKA_AUTO_CREATE_TOPICS_ENABLE=no",
@@ -103,4 +106,23 @@ fn a_variable_that_cannot_be_honoured_is_refused_by_name() {
 fn kafkas_files_are_refused() {
     assert!(refused("", |path| path.starts_with("/mnt")).starts_with("/mnt/shared/config/server.properties:"));
     assert!(refused("KAFKA_LOG_DIRS=/a,/b", |path| path.starts_with("/b")).starts_with("/b/meta.properties:"));
+}
+
+#[test]
+fn only_confluents_form_listens_on_the_advertised_ports() {
+    for (prefix, port) in [("KAFKA", 1), ("KAFKA_CFG", 9092)] {
+        let text = format!(
+            "{prefix}_ZOOKEEPER_CONNECT=z:1; KAFKA_BROKER_ID=101; {prefix}_ADVERTISED_LISTENERS=PLAINTEXT://a:1"
+        );
+        assert_eq!(values(&text, "--listener="), [format!("PLAINTEXT=[::]:{port},advertise=a:1")]);
+    }
+}
+
+#[test]
+fn the_default_data_directory_is_where_the_volume_is() {
+    assert_eq!(default_data_dir("overlay / overlay\nsda /bitnami ext4", |_| false), BITNAMI_DATA_DIR);
+    assert_eq!(default_data_dir("overlay / overlay\nsda /bitnami/other ext4", |_| false), CONFLUENT_DATA_DIR);
+    assert_eq!(default_data_dir("sda /tmp ext4", |_| false), APACHE_DATA_DIR);
+    assert_eq!(default_data_dir("none /tmp tmpfs", |_| false), CONFLUENT_DATA_DIR);
+    assert_eq!(default_data_dir("", |_| true), APACHE_DATA_DIR);
 }

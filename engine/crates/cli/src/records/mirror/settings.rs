@@ -39,8 +39,17 @@ const ALWAYS: [&str; 13] = [
     "retention.ms",
 ];
 /// These keep Walrus's defaults unless an operator has set them in the source.
-const IF_SET: [&str; 5] =
-    ["errors.deadletterqueue.group.enable", "flush.messages", "flush.ms", "segment.bytes", "segment.ms"];
+const IF_SET: [&str; 9] = [
+    "compression.gzip.level",
+    "compression.lz4.level",
+    "compression.type",
+    "compression.zstd.level",
+    "errors.deadletterqueue.group.enable",
+    "flush.messages",
+    "flush.ms",
+    "segment.bytes",
+    "segment.ms",
+];
 /// The values that turn off the limits which an older source does not have. Walrus's defaults could reject records.
 const NO_LIMITS: [(&str, &str); 3] = [
     ("max.decompressed.message.bytes", "2147483639"),
@@ -48,8 +57,7 @@ const NO_LIMITS: [(&str, &str); 3] = [
     ("message.timestamp.before.max.ms", UNLIMITED),
 ];
 /// The beginnings of the names of Kafka's other settings. They decide how a broker stores records, but not which.
-const STORAGE: [&str; 13] = [
-    "compression.",
+const STORAGE: [&str; 12] = [
     "file.delete.delay.ms",
     "follower.replication.throttled.replicas",
     "index.interval.bytes",
@@ -299,13 +307,13 @@ mod tests {
 
     #[test]
     fn only_a_setting_about_storage_is_left_out_without_consent() {
-        let described = ["compression.type", "confluent.value.schema.validation"].map(|name| {
+        let described = ["preallocate", "confluent.value.schema.validation"].map(|name| {
             DescribeConfigsResourceResult::default().with_name(text(name)).with_config_source(SOURCE_TOPIC)
         });
         let settings = Settings::new(&described);
         let unknown: Vec<String> = settings.unknown().map(|rejection| rejection.name).collect();
         assert_eq!(unknown, ["confluent.value.schema.validation"]);
-        assert!(settings.omission().is_some_and(|text| text.ends_with("(compression.type)")));
+        assert!(settings.omission().is_some_and(|text| text.ends_with("(preallocate)")));
     }
 
     #[test]

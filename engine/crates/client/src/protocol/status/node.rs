@@ -50,11 +50,16 @@ pub struct NodeReport {
     /// The requests and background jobs that keep failing on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<FailingRequest>,
+    /// The size of the node's replicas, for the console. Clients get it from `DescribeLogDirs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_bytes: Option<u64>,
 }
 
 impl NodeReport {
     /// Removes the names of the partitions and groups that a user may not describe. The problems remain.
     pub fn redact(&mut self, shows_partition: impl Fn(&str) -> bool, shows_group: impl Fn(&str) -> bool) {
+        // A client of release 0.4.0 would reject the whole report.
+        self.stored_bytes = None;
         self.stalled_partition.take_if(|name| !shows_partition(name));
         for failing in &mut self.failing {
             if !failing.partition.as_deref().is_none_or(&shows_partition)

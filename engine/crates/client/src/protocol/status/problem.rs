@@ -130,3 +130,31 @@ pub struct Problem {
     /// The runbook of that kind.
     pub runbook: String,
 }
+
+impl ProblemKind {
+    /// Returns the state that the CLI and the console show for a node with this problem, if the problem keeps it from taking partitions.
+    pub fn node_state(self) -> Option<&'static str> {
+        match self {
+            ProblemKind::DiskSlow => Some("disk-slow"),
+            ProblemKind::ThreadsStuck => Some("stuck"),
+            ProblemKind::NodeDown => Some("down"),
+            ProblemKind::NodeExcluded => Some("excluded"),
+            ProblemKind::NodeUnreachable => Some("unreachable"),
+            ProblemKind::NodeNotReady => Some("not-ready"),
+            ProblemKind::DiskFull => Some("disk-full"),
+            ProblemKind::ReplicasUnreadable => Some("disk-errors"),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_problem_that_keeps_a_node_from_serving_is_its_state() {
+        let kinds = [ProblemKind::NodeUnreachable, ProblemKind::NodeNotReady, ProblemKind::BucketUnusable];
+        assert_eq!(kinds.map(ProblemKind::node_state), [Some("unreachable"), Some("not-ready"), None]);
+    }
+}

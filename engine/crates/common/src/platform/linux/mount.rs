@@ -15,7 +15,7 @@ const BTRFS_MAGIC: u32 = 0x9123_683e;
 const TMPFS_MAGIC: u32 = 0x0102_1994;
 
 /// Returns the id of the mount that holds `dir`, or `None` if the kernel offers none.
-pub(super) fn id(dir: &Path) -> Option<u64> {
+pub(in crate::platform) fn id(dir: &Path) -> Option<u64> {
     let of_file_system = match rustix::fs::statfs(dir).ok()?.f_type as u32 {
         // No file outlives the mount, so a node that finds this id in a file is on the same one.
         TMPFS_MAGIC => Some(0),

@@ -20,7 +20,7 @@ mod transactions;
 mod view;
 mod write;
 
-pub use self::compression::{Compressor, Decoder, DecoderLimits};
+pub use self::compression::{Compression, Compressor, Decoder, DecoderLimits, Recompressor};
 pub use self::entries::{Entry, entries, from_entries};
 pub use self::filter::{Filter, Met};
 pub use self::read::{

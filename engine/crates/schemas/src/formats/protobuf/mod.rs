@@ -19,7 +19,7 @@ use crate::{Framed, Source};
 const MESSAGE_BYTES: usize = 1 << 10;
 const VALUE_BYTES: usize = 128;
 
-const NO_MESSAGE: &str = "it names a message type that the schema does not have";
+const NO_MESSAGE: &str = "it names a message type that the schema does not have, or lacks the message indexes";
 
 pub(crate) struct Protobuf(FileDescriptor);
 
@@ -28,31 +28,46 @@ impl Protobuf {
         schema::build(sources).map(|(file, bytes)| (Protobuf(file), bytes))
     }
 
-    pub(super) fn decode(&self, framed: &Framed<'_>, memory_bytes: usize, json: &mut Json) -> Result<(), String> {
+    /// Returns the full name of the message's type.
+    pub(super) fn decode(&self, framed: &Framed<'_>, memory_bytes: usize, json: &mut Json) -> Result<String, String> {
         let Framed { mut header_rest, mut data, .. } = *framed;
-        let descriptor = self.message_type(header_rest.as_mut().unwrap_or(&mut data))?;
+        let types = self.message_types(header_rest.as_mut().unwrap_or(&mut data)).unwrap_or_default();
         let mut reader = Reader { json, bytes_left: memory_bytes };
-        let message = reader.decode(descriptor, data)?;
-        reader.message(&message)
+        let message = match &types[..] {
+            [only] => reader.decode(only.clone(), data)?,
+            // The registry library of KafkaJS writes no indexes.
+            [] if self.0.messages().len() == 1 => {
+                reader.only_fit(&self.0.messages().collect::<Vec<_>>(), framed.data)?.ok_or(NO_MESSAGE)?
+            }
+            [] => return Err(NO_MESSAGE.into()),
+            several => reader.only_fit(several, data)?.ok_or_else(|| {
+                let names: Vec<_> = several.iter().map(MessageDescriptor::full_name).collect();
+                format!("its type is {}, depending on the serializer", names.join(" or "))
+            })?,
+        };
+        reader.message(&message)?;
+        Ok(message.descriptor().full_name().to_owned())
     }
 
-    /// Reads the message indexes: the path to a type through the nested messages. The empty path is the first message.
-    fn message_type(&self, indexes: &mut &[u8]) -> Result<MessageDescriptor, String> {
-        let count = u64::try_from(zigzag(indexes)?).map_err(|_| NO_MESSAGE)?;
-        let mut next = || usize::try_from(zigzag(indexes)?).map_err(|_| NO_MESSAGE.to_owned());
-        let mut message = self.0.messages().nth(if count == 0 { 0 } else { next()? }).ok_or(NO_MESSAGE)?;
+    /// Reads the message indexes, and returns the types that they can mean. They are the path to a type through the
+    /// nested messages. The empty path is the first message.
+    fn message_types(&self, indexes: &mut &[u8]) -> Option<Vec<MessageDescriptor>> {
+        let mut next = || usize::try_from(zigzag(indexes).ok()?).ok();
+        let count = next().filter(|count| *count <= DEPTH_MAX)?;
+        let mut types = vec![self.0.messages().nth(if count == 0 { 0 } else { next()? })?];
         for _ in 1..count {
             let index = next()?;
-            // Serializers differ in whether they count the types of map entries, which are never a record's type.
-            let is_declared = |child: &MessageDescriptor| !child.is_map_entry();
-            let declared = |index| message.child_messages().filter(is_declared).nth(index);
-            let entries = message.child_messages().filter(MessageDescriptor::is_map_entry).count();
-            let child = message.child_messages().nth(index).filter(is_declared);
-            let child = child.or_else(|| declared(index)).or_else(|| declared(index.checked_sub(entries)?));
-            message = child.ok_or(NO_MESSAGE)?;
+            types = types.iter().flat_map(|parent| children_at(parent, index)).collect();
         }
-        Ok(message)
+        Some(types)
     }
+}
+
+/// Returns the nested types that a serializer may give this index. Serializers differ in whether they count the types of
+/// map entries. A registry's text can also have moved some of the maps before the nested types.
+fn children_at(parent: &MessageDescriptor, index: usize) -> impl Iterator<Item = MessageDescriptor> {
+    let declared = parent.child_messages().enumerate().filter(|(_, child)| !child.is_map_entry()).enumerate();
+    declared.filter_map(move |(lowest, (highest, child))| (lowest..=highest).contains(&index).then_some(child))
 }
 
 struct Reader<'a> {
@@ -65,6 +80,20 @@ impl Reader<'_> {
     fn decode(&mut self, descriptor: MessageDescriptor, data: &[u8]) -> Result<DynamicMessage, String> {
         self.measure(Some(&descriptor), &mut &*data, self.json.depth() + 1)?;
         DynamicMessage::decode(descriptor, data).map_err(|error| error.to_string())
+    }
+
+    /// Decodes `data` if exactly one of the types has all its fields.
+    fn only_fit(&mut self, types: &[MessageDescriptor], data: &[u8]) -> Result<Option<DynamicMessage>, String> {
+        let mut fits = Vec::new();
+        for candidate in types {
+            match self.decode(candidate.clone(), data) {
+                Ok(message) if message.unknown_fields().next().is_none() => fits.push(message),
+                // A limit does not show that the type is wrong.
+                Err(problem) if problem == TOO_LARGE || problem == TOO_DEEP => return Err(problem),
+                _ => {}
+            }
+        }
+        Ok(fits.pop().filter(|_| fits.is_empty()))
     }
 
     fn charge(&mut self, bytes: usize) -> Result<(), String> {

@@ -20,6 +20,8 @@ pub(super) const DECIMAL: &str = "confluent/type/decimal.proto";
 const DECIMAL_SOURCE: &str = r#"syntax = "proto3"; package confluent.type;
     message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }"#;
 
+const NO_EDITIONS: &str = "Protobuf editions are not supported; only proto2 and proto3 are";
+
 /// Maximum number of messages, fields, enums and their values.
 const DEFINITIONS_MAX: usize = 10_000;
 /// An extension counts as this many, because the library goes through all of them for each unknown field.
@@ -54,16 +56,18 @@ pub(super) fn build(sources: &[Source]) -> Result<(FileDescriptor, usize), Strin
 }
 
 fn parse(name: &str, text: &str) -> Result<FileDescriptorProto, String> {
-    let mut file = protox_parse::parse(name, &source::reduce(text)?).map_err(|error| error.to_string())?;
-    file.message_type.iter_mut().for_each(put_generated_types_last);
-    Ok(file)
+    let text = source::reduce(text)?;
+    if text.trim_start().starts_with("edition") {
+        return Err(NO_EDITIONS.into());
+    }
+    protox_parse::parse(name, &text).or_else(|error| parse_without_labels(name, &text).ok_or_else(|| error.to_string()))
 }
 
-/// The parser generates a type for the entries of each map. A serializer that reads the same text does not count those
-/// in its message indexes.
-fn put_generated_types_last(message: &mut DescriptorProto) {
-    message.nested_type.sort_by_key(|nested| nested.options.as_ref().is_some_and(MessageOptions::map_entry));
-    message.nested_type.iter_mut().for_each(put_generated_types_last);
+/// Karapace 6.2.0 prints a proto2 descriptor without `optional`, which only the grammar of proto3 allows.
+fn parse_without_labels(name: &str, text: &str) -> Option<FileDescriptorProto> {
+    let (_, definitions) = text.split_once(r#""proto2""#)?;
+    let text = format!(r#"syntax = "proto3"{definitions}"#);
+    Some(FileDescriptorProto { syntax: None, ..protox_parse::parse(name, &text).ok()? })
 }
 
 /// A registry that turns a descriptor into text may spell out a map's entry type, with `option map_entry = true`.
@@ -111,6 +115,9 @@ impl Builder {
     /// Adds only what decides how data is read. The library would evaluate options and defaults.
     fn add(&mut self, file: FileDescriptorProto) -> Result<(), String> {
         let FileDescriptorProto { name, package, syntax, message_type, enum_type, extension, .. } = file;
+        if !matches!(syntax.as_deref(), None | Some("proto2" | "proto3")) {
+            return Err(NO_EDITIONS.into());
+        }
         // Every file sees all earlier ones, so imports can be neither missing nor circular.
         let dependency = self.pool.files().map(|earlier| earlier.name().to_owned()).collect();
         let mut file = FileDescriptorProto {

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, timeout};
 use walrus_broker::RETRY_INTERVAL;
-use walrus_common::records::kafka::{BadBatch, RecordBatch};
+use walrus_common::records::kafka::{BadBatch, Compression, RecordBatch};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_coordinators::internal_topic::is_internal;
 use walrus_partitions::Log;
+use walrus_partitions::append::rules::record_problem;
 use walrus_partitions::append::{BatchOptions, Blocked, NotReady, Payload};
 use walrus_partitions::partition::{Partition, Route};
 use walrus_partitions::transactions::{Producer, TransactionBlocked};
@@ -37,6 +38,17 @@ fn check_large_batch(log: &Log, partition: &str, bytes: usize) -> Result<(), Cod
     let limit = partition.append_rules().max_batch_bytes.unwrap_or(0) as usize;
     // Also apply this node's own limit. The topic's setting was validated by another node, which may have more memory.
     if bytes <= limit.min(log.context().config.batch_bytes_max()) { Ok(()) } else { Err(Code::MessageTooLarge) }
+}
+
+/// Returns the topic's codec and its limit on the result, if the batch must be converted. A batch that exceeds a limit
+/// as it was sent stays as it is, so that the append rejects it, as in Kafka.
+fn conversion(log: &Log, partition: &Partition, batch: &RecordBatch<'_>) -> Option<(Compression, usize)> {
+    let (rules, config) = (partition.append_rules(), &log.context().config);
+    let to = rules.compression.filter(|to| to.changes(batch))?;
+    let bytes_max =
+        rules.max_batch_bytes.map_or(config.max_frame_bytes, |bytes| bytes as usize).min(config.batch_bytes_max());
+    let is_valid = record_problem(&rules, &batch.contents, batch.is_compressed()).is_none();
+    (is_valid && batch.total_bytes() <= bytes_max).then_some((to, bytes_max))
 }
 
 impl Connection {
@@ -129,6 +141,17 @@ impl Connection {
                     Err(rejection) => return Ok(self.reject(name, index, &rejection)),
                 },
             };
+            // Each attempt converts the batch again. No budget covers the result, so it must not be kept during a wait.
+            let converted = match conversion(&log, &partition, &batch) {
+                None => None,
+                Some((to, bytes_max)) => {
+                    match Box::pin(self.validator.recompress(log.decoders(), &batch, to, bytes_max)).await {
+                        Ok(converted) => Some(converted),
+                        Err(bad) => return rejected(bad.into()),
+                    }
+                }
+            };
+            let batch = converted.as_ref().map_or(batch, |converted| converted.result(batch));
             let appended = if let Some((transaction, sequence)) = transaction.as_deref_mut().zip(batch.sequence) {
                 let producer = Producer { id: sequence.producer_id, epoch: sequence.epoch };
                 let verified = transaction.result(&partition, producer).and_then(Result::ok);
@@ -136,6 +159,7 @@ impl Connection {
                     Ok(accepted) => Ok(accepted),
                     Err(TransactionBlocked::Append(blocked)) => Err(blocked),
                     Err(TransactionBlocked::Unprepared | TransactionBlocked::Unverified) => {
+                        drop(converted);
                         match self.wait_for_verification(transaction, producer, partition).await? {
                             Some(code) => return rejected(code),
                             None => continue,
@@ -145,6 +169,7 @@ impl Connection {
             } else {
                 log.append(&partition, Payload::Batch { batch, options })
             };
+            drop(converted);
             match appended {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);

@@ -1,8 +1,9 @@
 //! Decides where and when a produced batch is decompressed for validation, so that a large one does not stall the other
 //! connections of its thread. The rules that a topic sets for its records are in `partitions/src/append/rules.rs`.
 
+use tokio::sync::MutexGuard;
 use walrus_common::platform::exec;
-use walrus_common::records::kafka::{BadBatch, Contents, RecordBatch};
+use walrus_common::records::kafka::{BadBatch, Compression, Contents, Recompressor, RecordBatch};
 use walrus_context::memory::decompression::{DecoderPermit, Decoders};
 
 /// Maximum size of a batch that is validated inline, before and after decompression. That takes a millisecond or two.
@@ -34,6 +35,39 @@ impl Validator {
         self.visit(decoders, batch, |_, _| {}).await
     }
 
+    /// Converts a validated batch to the codec `to`, within `bytes_max`. Returns the recompressor that has the result.
+    pub(super) async fn recompress<'a>(
+        &mut self,
+        decoders: &'a Decoders,
+        batch: &RecordBatch<'_>,
+        to: Compression,
+        bytes_max: usize,
+    ) -> Result<MutexGuard<'a, Recompressor>, BadBatch> {
+        self.yield_if_due().await;
+        self.inline_bytes += batch.contents.bytes;
+        let mut permit = DecoderPermit::default();
+        loop {
+            // An uncompressed batch takes a decoder too, because that is where users take turns.
+            decoders.upgrade(&mut permit).await;
+            let mut recompressor = decoders.recompressor().await;
+            let mut convert = || recompressor.convert(batch, to, permit.decoder(), bytes_max);
+            let result =
+                if batch.contents.bytes <= INLINE_INPUT_BYTES { convert() } else { exec::block_in_place(convert) };
+            if !permit.needs_upgrade() {
+                return result.map(|()| recompressor);
+            }
+        }
+    }
+
+    /// Yields once enough has been done inline. One read from the socket may hold thousands of batches, which together
+    /// would block the thread for a long time.
+    async fn yield_if_due(&mut self) {
+        if self.inline_bytes >= INLINE_OUTPUT_BYTES {
+            self.inline_bytes = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Like [`Validator::validate`], but for any batch, and passes each record to `visit` with its index. It starts
     /// again at index 0 if the decoder turns out to be too small.
     pub(super) async fn visit(
@@ -42,12 +76,7 @@ impl Validator {
         batch: &mut RecordBatch<'_>,
         mut visit: impl FnMut(i32, &Contents),
     ) -> Result<(), BadBatch> {
-        // Yield once enough has been decompressed inline. One read from the socket may hold thousands of batches, which
-        // together would block the thread for a long time.
-        if self.inline_bytes >= INLINE_OUTPUT_BYTES {
-            self.inline_bytes = 0;
-            tokio::task::yield_now().await;
-        }
+        self.yield_if_due().await;
         let mut permit = DecoderPermit::default();
         decoders.upgrade(&mut permit).await;
         if batch.total_bytes() <= INLINE_INPUT_BYTES {

@@ -30,6 +30,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use walrus_common::platform::atomic_file::sync_parent;
+use walrus_common::platform::disk::DSYNC_IS_DURABLE;
 
 use crate::MetadataError;
 
@@ -170,7 +171,7 @@ impl LogFile {
         if self.checkpoint == 0 || self.position + record.len() as u64 > self.half_bytes {
             return Ok(false);
         }
-        self.file.write_all_at(&record, self.half_start() + self.position)?;
+        write_durably(&self.file, &record, self.half_start() + self.position)?;
         self.position += record.len() as u64;
         self.sequence += 1;
         Ok(true)
@@ -220,7 +221,7 @@ impl LogFile {
         write_in_steps(&file, &record, start, progress)?;
         let mut stamp = [0; 8];
         self.file.read_exact_at(&mut stamp, STAMP_POSITION)?;
-        file.write_all_at(&stamp, STAMP_POSITION)?;
+        write_durably(&file, &stamp, STAMP_POSITION)?;
         fs::rename(&larger, &self.path)?;
         (self.file, self.half_bytes, self.checkpoint) = (file, half_bytes, self.checkpoint + 1);
         (self.sequence, self.position) = (1, record.len() as u64);
@@ -279,7 +280,7 @@ pub(crate) fn read_stamp(path: &Path) -> Result<Option<u64>, MetadataError> {
 /// Writes the directory stamp in place, which works even on a full disk.
 pub(crate) fn write_stamp(path: &Path, stamp: u64) -> Result<(), MetadataError> {
     let file = OpenOptions::new().write(true).custom_flags(libc::O_DSYNC).open(path);
-    let written = file.and_then(|file| file.write_all_at(&stamp.to_le_bytes(), STAMP_POSITION));
+    let written = file.and_then(|file| write_durably(&file, &stamp.to_le_bytes(), STAMP_POSITION));
     written.map_err(|error| MetadataError::io("stamp", path, error))
 }
 
@@ -353,7 +354,7 @@ fn open_file(path: &Path, is_writable: bool) -> Result<(File, u64), MetadataErro
     if found != VERSION && is_writable {
         // The header lies within one sector, so this write is atomic.
         header = encode_header(u64_at(&header, 12));
-        file.write_all_at(&header, 0).map_err(|error| MetadataError::io("upgrade", path, error))?;
+        write_durably(&file, &header, 0).map_err(|error| MetadataError::io("upgrade", path, error))?;
     }
     Ok((file, u64_at(&header, 12)))
 }
@@ -381,7 +382,7 @@ fn create(path: &Path, half_bytes: u64, progress: &dyn Fn()) -> io::Result<()> {
         OpenOptions::new().write(true).create(true).truncate(true).custom_flags(libc::O_DSYNC).open(&temporary)?;
     let mut page = vec![0; DATA_START as usize];
     page[..HEADER_BYTES].copy_from_slice(&encode_header(half_bytes));
-    file.write_all_at(&page, 0)?;
+    write_durably(&file, &page, 0)?;
     // Write zeros instead of leaving a hole, so that later writes need neither free space nor a file system journal
     // commit.
     let zeros = vec![0; STEP_BYTES.min(half_bytes as usize)];
@@ -393,10 +394,16 @@ fn create(path: &Path, half_bytes: u64, progress: &dyn Fn()) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Writes to a file that was opened with `O_DSYNC`, and calls `progress` whenever a step is on the device.
+/// Writes to a file that was opened with `O_DSYNC`.
+fn write_durably(file: &File, bytes: &[u8], position: u64) -> io::Result<()> {
+    file.write_all_at(bytes, position)?;
+    if DSYNC_IS_DURABLE { Ok(()) } else { file.sync_data() }
+}
+
+/// Like [`write_durably`], and calls `progress` whenever a step is on the device.
 fn write_in_steps(file: &File, bytes: &[u8], position: u64, progress: &dyn Fn()) -> io::Result<()> {
     for (step, position) in bytes.chunks(STEP_BYTES).zip((position..).step_by(STEP_BYTES)) {
-        file.write_all_at(step, position)?;
+        write_durably(file, step, position)?;
         progress();
     }
     Ok(())

@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Creates the paths of Apache's, Confluent's and Bitnami's images. The Dockerfile and tests/containers run it in a new root.
+set -euo pipefail
+script=$(dirname "$0")/script.sh
+
+# Commands for these images are written for BusyBox's sh or for Bash. Dash prints the `-e` of `echo -e`, and reads
+# `check &>/dev/null` as a background job, so that health check would always pass.
+ln -sf bash /bin/sh
+
+# The user owns the scripts too, because Testcontainers edits Confluent's.
+install -d -m 775 -o 1000 -g 0 /opt/kafka{,/bin,/config} /var/lib/kafka{,/data} /bitnami{,/kafka{,/data}} \
+    /etc/confluent/docker
+add() { for path; do install -D -m 755 -o 1000 "$script" "$path"; done; }
+add /etc/kafka/docker/run /etc/confluent/docker/{run,configure,ensure,launch} /usr/bin/{cub,zookeeper-server-start}
+add /opt/bitnami/scripts/kafka/{entrypoint,setup,run}.sh
+for name in topics cluster broker-api-versions console-producer console-consumer storage; do
+    add "/opt/kafka/bin/kafka-$name.sh" "/usr/bin/kafka-$name"
+done
+ln -s /opt/kafka /opt/bitnami/kafka
+touch /etc/confluent/docker/bash-config
