@@ -45,6 +45,8 @@ for QEMU_PAGESIZE in ${PAGES:-4096 16384 65536}; do
     "$WALRUS_BIN-cli" consume moved | cmp - <(seq -f %0500g 6000)
     stop TERM
 
-    # QEMU has no io_uring, so those scenarios would only repeat the blocking backend's.
-    cargo test -q --target $target -p walrus-store --lib -- --skip io_uring_backend
+    # QEMU has no io_uring, so those scenarios would only repeat the blocking backend's. It also cannot tell which pages
+    # are cached, without which the store makes no zero-copy reads.
+    cargo test -q --target $target -p walrus-store --lib -- \
+        --skip io_uring_backend --skip portable_backend --skip tests::loans --skip tests::lent_batches
 done

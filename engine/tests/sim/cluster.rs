@@ -71,6 +71,7 @@ pub struct Host {
     /// The node hit a fatal error and needs a restart. It is crashed, not stopped, because in the simulation its tasks
     /// would outlive a stop and keep its ports.
     pub failed: Cell<bool>,
+    has_lost_power: Cell<bool>,
 }
 
 impl Host {

@@ -22,7 +22,8 @@ fn only_a_later_batch_of_a_synced_segment_is_deferred_and_the_next_fsync_covers_
         for (fsync, is_deferred) in asked.into_iter().zip([false, true, false, true]) {
             store_one(&synced, fsync);
             store_one(&cached, fsync);
-            assert_eq!((synced.ends_deferred(), cached.ends_deferred()), (is_deferred, false));
+            assert_eq!((synced.ends_deferred(), cached.ends_deferred()), (fsync == Fsync::Deferred, false));
+            assert!(is_deferred || !synced.inner().state().has_deferred());
         }
         assert_eq!(synced.fsync_deferred().unwrap(), 4);
         assert!(synced.ends_deferred() && !synced.inner().state().has_deferred());

@@ -110,6 +110,11 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
                 walk.open.clear();
                 offset = next;
             }
+            // `stable_before` can stay at a gap after the last evicted record. Returning here would make the caller spin.
+            Part::Evicted if let Some(next) = partition.skip_gap(offset).filter(|next| *next > offset) => {
+                walk.open.clear();
+                offset = next;
+            }
             // Only records below `stable_before` are evicted, and this walk started at `stable_before`. That offset
             // must therefore have advanced since, so return and let the caller start again from the new one.
             Part::Evicted => return Ok(()),
