@@ -50,7 +50,7 @@ impl Format {
         match self {
             Format::Avro(avro) => avro.decode(framed.data, &mut json)?,
             Format::Protobuf(protobuf) => {
-                message_type = Some(crate::printable(&protobuf.decode(framed, memory_bytes, &mut json)?))
+                message_type = Some(crate::printable(&protobuf.decode(framed, memory_bytes, &mut json)?));
             }
             Format::Json => json.copy(text(framed.data)?)?,
         }

@@ -12,7 +12,7 @@ pub(super) struct Environment(BTreeMap<String, String>);
 /// The image for which the variables were written, as far as it matters for the default listeners.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Image {
-    /// Also Confluent's without ZooKeeper, which must list its listeners.
+    /// Also Confluent's without `ZooKeeper`, which must list its listeners.
     Apache,
     Confluent,
     Bitnami,

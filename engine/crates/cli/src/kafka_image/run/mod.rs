@@ -110,7 +110,7 @@ fn refuse_unsupported(variables: &mut Environment) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns a variable that a single broker is unlikely to have. With ZooKeeper, no variable lists the brokers, and each
+/// Returns a variable that a single broker is unlikely to have. With `ZooKeeper`, no variable lists the brokers, and each
 /// would silently become a cluster of its own. The first broker's id is usually 0, 1, 100, 101 or 1001.
 fn sign_of_other_brokers(variables: &Environment) -> Option<&'static str> {
     ["KAFKA_BROKER_ID", "KAFKA_NODE_ID", "KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR", "KAFKA_DEFAULT_REPLICATION_FACTOR"]
