@@ -32,7 +32,7 @@ $(error $(if $(BOOTSTRAP),BOOTSTRAP replaces SYSTEMS; give only one of them,REPL
 endif
 
 ifneq ($(and $(filter bench-all bench-baseline setup test-benchmark,$(MAKECMDGOALS)),$(filter-out Linux,$(shell uname))),)
-$(error The benchmark needs Linux, because it measures through /proc. Run it in a Linux VM; `make build` and `make test` work here)
+$(error The benchmark needs Linux, because it measures through /proc. Run it in a Linux VM. For the broker itself, see docs/install.md)
 endif
 
 # The revision to compare against: make bench-baseline REV=main~20
