@@ -3,12 +3,13 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 use walrus_testkit::process::Process;
 use walrus_testkit::{WAIT_TIMEOUT, eventually, skipped};
 
@@ -33,11 +34,13 @@ impl Seaweed {
             skipped("SeaweedFS is not installed; run scripts/install-seaweedfs.sh");
             return None;
         };
-        // The server also names sockets in /tmp after its ports, so an address of its own is not enough.
-        let listeners = [(); 8].map(|()| TcpListener::bind((host, 0)).expect("a port is free"));
-        let port = |index: usize| listeners[index].local_addr().expect("is bound").port();
+        // The server names its sockets in /tmp after its ports alone. If a server on another address had the same port,
+        // this one would create its volumes there, and lose its writes. So take ports that are free on all addresses.
+        let sockets = [(); 8].map(|()| TcpSocket::new_v4().expect("a socket"));
+        sockets.iter().for_each(|socket| socket.bind((Ipv4Addr::UNSPECIFIED, 0).into()).expect("a port is free"));
+        let port = |index: usize| sockets[index].local_addr().expect("is bound").port();
         let ports = std::array::from_fn(|index| (port(2 * index), port(2 * index + 1)));
-        drop(listeners);
+        drop(sockets);
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(program);
         command.args(["server", "-s3", "-dir=.", &format!("-ip={host}"), "-s3.port.iceberg=0"]);
@@ -62,8 +65,13 @@ impl Seaweed {
         all.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
+    /// Returns once the bucket accepts data. The first write can take 15 s, which the nodes would report as an outage.
     pub fn create_bucket(&self) {
         assert_eq!(self.request("POST", "", &[]).0, 201);
+        eventually("the bucket returns a write", || {
+            self.request("PUT", "first", b"write").0 == 201 && self.get("first").is_some()
+        });
+        assert_eq!(self.request("DELETE", "first", &[]).0, 204);
     }
 
     pub fn has_bucket(&self) -> bool {

@@ -486,6 +486,7 @@ struct WatchedObjects {
     objects: MemoryObjects,
     part_sizes: Arc<Mutex<Vec<usize>>>,
     ignores_ranges: bool,
+    reads_hang: bool,
     refuses_deletions: bool,
     /// The limit on the size of all objects.
     quota_bytes: Arc<Mutex<Option<usize>>>,
@@ -516,6 +517,9 @@ impl Objects for WatchedObjects {
     }
 
     fn get(&self, key: &str, range: Option<std::ops::Range<u64>>) -> Response<Bytes> {
+        if self.reads_hang {
+            return Box::pin(std::future::pending());
+        }
         self.objects.get(key, range.filter(|_| !self.ignores_ranges))
     }
 
@@ -569,6 +573,15 @@ fn a_deletion_that_fails_is_counted_and_repeated() {
     fixture.wait_for(10, 0);
     fixture.propose(Command::DeleteTopic { name: "t".into(), id: fixture.info().id });
     eventually("two sweeps have failed", || fixture.node.context().jobs.errors(JobKind::Sweep) >= 2);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_store_that_lists_but_never_returns_an_object_is_reported() {
+    let fixture = Fixture::start();
+    let store = WatchedObjects { objects: fixture.objects.clone(), reads_hang: true, ..WatchedObjects::default() };
+    let fixture = fixture.restart_on(Arc::new(store), |_| {});
+    eventually("the probe times out", || fixture.problem().is_some_and(|it| it.contains("it does not respond")));
 }
 
 #[test]

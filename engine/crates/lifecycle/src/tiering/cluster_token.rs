@@ -19,8 +19,8 @@ use walrus_metadata::state::{Command, Outcome, OwnerToken, OwnerTokens};
 use walrus_partitions::Log;
 use walrus_partitions::bucket_cache::{RemoteStorage, Status};
 
-/// Timeout for listing the tokens. A store that accepts connections but does not respond is reported after this time.
-const LIST_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for each step of a check. A store that accepts connections but does not respond is reported after this time.
+const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a client's request waits for a probe of the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -99,8 +99,7 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
     let metadata = &log.context().metadata;
     let folder = storage.folder();
     let url = folder.url();
-    let listed = tokio::time::timeout(LIST_TIMEOUT, folder.objects().list(&folder.owner_folder())).await;
-    let names = match listed.unwrap_or_else(|_| Err(BucketError::Unavailable("it does not respond".to_owned()))) {
+    let names = match in_time(folder.objects().list(&folder.owner_folder())).await {
         Ok(names) => names,
         Err(error) => return report(storage, unusable(storage, &error), false),
     };
@@ -135,7 +134,8 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
         Verdict::Foreign | Verdict::Conflict => {
             if verdict == Verdict::Foreign {
                 // The next check tries again.
-                let _ = folder.objects().put(&format!("{}/{CONFLICT}", folder.owner_folder()), Bytes::new()).await;
+                let key = format!("{}/{CONFLICT}", folder.owner_folder());
+                let _ = in_time(folder.objects().put(&key, Bytes::new())).await;
             }
             let problem = format!(
                 "a copy of this cluster uses {url} too; stop one of the two for good, then delete the objects in \
@@ -144,6 +144,13 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
             report(storage, problem, true)
         }
     }
+}
+
+/// Limits a step of a check. The checks run one after another, so a single request that hangs would otherwise hide an
+/// outage for as long as the bucket's client keeps retrying it.
+async fn in_time<T>(step: impl Future<Output = Result<T, BucketError>>) -> Result<T, BucketError> {
+    let result = tokio::time::timeout(STEP_TIMEOUT, step).await;
+    result.unwrap_or_else(|_| Err(BucketError::Unavailable("it does not respond".to_owned())))
 }
 
 /// Returns why nothing could be restored from this node's store. Finds that out now if the node has only just started.
@@ -161,7 +168,7 @@ async fn probe(storage: &RemoteStorage) -> Result<(), String> {
     if storage.status().suitability == Some(true) {
         return Ok(());
     }
-    let probed = storage.folder().probe().await;
+    let probed = in_time(storage.folder().probe()).await;
     let suitability = match probed {
         Ok(()) => Some(true),
         Err(BucketError::Invalid(_)) => Some(false),
