@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 BUILD = ["cargo", "test", "--no-run", "--tests", "--workspace", "--exclude", "walrus-benches", "--exclude",
-         "walrus-drivers", "--exclude", "walrus-harness", "--message-format=json"]
+         "walrus-drivers", "--exclude", "walrus-harness", "--exclude", "walrus-worker", "--message-format=json"]
 SWITCH_FILE = "engine/crates/common/src/lib.rs"
 MAX_MUTANTS = 10_000
 SWITCH = """

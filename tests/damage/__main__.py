@@ -65,7 +65,7 @@ def run_bad_sectors(options: argparse.Namespace, name: str) -> bool:
     except Problem as broken:
         print(f"{name}: BROKEN: {broken}", flush=True)
         return False
-    print(f"{name}: ok in {len(bad_sectors.TOPICS)} places", flush=True)
+    print(f"{name}: ok in {len(bad_sectors.TOPICS)} places, and in a backlog", flush=True)
     return True
 
 

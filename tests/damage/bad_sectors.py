@@ -1,4 +1,4 @@
-"""Puts a real bad sector under each special page of a sealed and of an open segment, each in a topic of its own."""
+"""Puts a real bad sector under each special page of a sealed and of an open segment, and into a backlog that is read ahead."""
 
 import tempfile
 from pathlib import Path
@@ -19,6 +19,8 @@ PLACES = {"header": (lambda contents: 0, 0),
           "middle": (lambda contents: contents.index(b" 4 .") + len(PADDING) // 2, 1),
           "end": (lambda contents: contents.rindex(PADDING) + len(PADDING), 1)}
 TOPICS = [f"{state}-{place}" for state in ("sealed", "open") for place in PLACES]
+# Enough for the consumer to pass several mapped windows before and after the sector.
+BACKLOG_RECORDS = 1500
 
 
 def write(cluster: Cluster, labels) -> set[bytes]:
@@ -65,12 +67,47 @@ def check(cluster: Cluster, disk: BadDisk) -> None:
     require(read_all("restarted") == served, "a restart has changed the records")
 
 
+def check_backlog(cluster: Cluster, disk: BadDisk) -> None:
+    """A bad sector under a mapped window must neither kill the node nor cost more than its record."""
+    create_topic(cluster, "backlog", f"segment_entries={BACKLOG_RECORDS}")
+    values = [f"<{offset}>".encode() + PADDING for offset in range(BACKLOG_RECORDS)]
+    writer = Writer(cluster, {"enable.idempotence": False, "max.in.flight": 1})
+    for value in values:
+        writer.send("backlog", "key", value)
+    wait_until("the backlog is acknowledged", writer.is_done, TIMEOUT_S)
+    state = wait_until("the backlog is sealed",
+                       lambda: (it := cluster.state("backlog"))["phase"] == "open" and it["sealed_segments"] and it)
+    node, damaged = cluster.node(state["leader_node"]), BACKLOG_RECORDS * 2 // 3
+    file = min((node.data / "segments").glob(f"{state['topic_id']:016x}-*.seg"))
+    wait_until("the backlog is written", lambda: (it := file.read_bytes()).count(PADDING) == BACKLOG_RECORDS
+               and not it.rstrip(b"\0").endswith(PADDING))
+    disk.ruin(file, file.read_bytes().index(values[damaged]) + len(PADDING) // 2)
+
+    mappings, was_mapped = Path(f"/proc/{cluster.processes[node].pid}/maps"), False
+
+    def is_read() -> bool:
+        nonlocal was_mapped
+        require(cluster.is_running(node), "the bad sector has killed the node")
+        was_mapped |= file.name in mappings.read_text()
+        return reader.has_seen({values[-1]})
+
+    with Reader(cluster, ["backlog"]) as reader:
+        wait_until("the backlog is read to its end", is_read, TIMEOUT_S)
+    lost = {damaged} if len(cluster.nodes()) == 1 else set()
+    expected = {offset: value for offset, value in enumerate(values) if offset not in lost}
+    require(reader.records["backlog"] == expected, "the backlog has other records than were written")
+    require(bool(cluster.state("backlog")["possible_loss"]) == bool(lost), "the reported loss is wrong")
+    require(was_mapped, "the backlog was not read ahead")
+    wait_until("the file is no longer mapped", lambda: file.name not in mappings.read_text())
+
+
 def run(walrus: Path, nodes: int, logs: Path) -> None:
     """Raises Problem if a rule is broken. Keeps the logs of the nodes in `logs`."""
     with tempfile.TemporaryDirectory(prefix="walrus-sectors-") as scratch, bad_disk(Path(scratch)) as disk:
         cluster = Cluster(walrus, disk.path / "cluster", nodes)
         try:
             check(cluster, disk)
+            check_backlog(cluster, disk)
         finally:
             cluster.stop()
             logs.mkdir(parents=True, exist_ok=True)

@@ -1,12 +1,12 @@
 //! The send buffer of a connection. It coalesces small replies into one write, and sends records without copying them:
-//! from the buffers of their read, or with `sendfile` from their files.
+//! from the buffers of their read, or from the cached pages of their files.
 
 use std::io::{self, IoSlice};
 use std::task::{Context, Poll, ready};
 
 use tokio::time::Instant;
 use walrus_broker::ConnectionMemory;
-use walrus_common::platform::net::{set_cork, try_send_file};
+use walrus_common::platform::net::{set_cork, try_send_file, try_send_mapped};
 use walrus_context::budget::Reservation;
 use walrus_security::Stream;
 use walrus_store::{OpenLoan, RecordBytes};
@@ -141,7 +141,7 @@ impl Output {
         if self.records[self.next_record..].iter().all(|piece| piece.in_memory().is_some()) {
             return self.poll_send_all(stream, cx, shares);
         }
-        // Cork the socket while sending. Each file range needs its own system call, and each call would otherwise end
+        // Cork the socket while sending. A file range may need its own system call, and each call would otherwise end
         // with a partly filled packet.
         set_cork(stream.socket(), true)?;
         let sent = self.poll_send_all(stream, cx, shares);
@@ -241,6 +241,10 @@ impl Output {
             && let [piece @ RecordBytes::File(range), ..] = records
         {
             assert!(!stream.is_tls(), "a file range would bypass the encryption");
+            if let Some(mapping) = range.mapping() {
+                let ranges = records.iter().map_while(|other| other.range_in_loan_of(range));
+                return try_send_mapped(stream.socket(), &mapping, || open.file_of(range).is_some(), ranges);
+            }
             return try_send_file(stream.socket(), move || open.file_of(range), range.position(), piece.len());
         }
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];

@@ -22,7 +22,7 @@ use walrus_common::records::{RecordFormat, kafka};
 use walrus_common::types::Offset;
 use walrus_context::budget::Reservation;
 use walrus_partitions::read::ReadRequest;
-use walrus_store::{FileRange, RecordBytes};
+use walrus_store::{BatchChecksum, RecordBytes};
 
 use super::connection::{Channel, Close, PendingResponses};
 use super::reply_memory::ReplyMemory;
@@ -63,7 +63,7 @@ pub(crate) struct Part {
 enum Fingerprint {
     Checksum(u64),
     /// The records of a whole batch, which were never in memory.
-    Batch(FileRange),
+    Batch(BatchChecksum),
 }
 
 impl Fingerprint {
@@ -71,7 +71,7 @@ impl Fingerprint {
     fn all_of(chunks: &[RecordBytes]) -> Vec<(usize, Self)> {
         let runs = chunks.chunk_by(|one, next| one.in_memory().is_some() && next.in_memory().is_some());
         let of = |run: &[RecordBytes]| match run {
-            [RecordBytes::File(range)] => Fingerprint::Batch(range.clone()),
+            [RecordBytes::File(range)] => Fingerprint::Batch(range.checksum()),
             _ => Fingerprint::Checksum(checksum(run.iter().filter_map(RecordBytes::in_memory))),
         };
         runs.map(|run| (run.iter().map(RecordBytes::len).sum(), of(run))).collect()
@@ -80,7 +80,7 @@ impl Fingerprint {
     fn matches(&self, bytes: &[u8]) -> bool {
         match self {
             Fingerprint::Checksum(expected) => checksum([bytes]) == *expected,
-            Fingerprint::Batch(range) => range.is_batch_of(bytes),
+            Fingerprint::Batch(checksum) => checksum.matches(bytes),
         }
     }
 }

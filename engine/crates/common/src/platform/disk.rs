@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::path::Path;
 
-pub use super::os::{DSYNC_IS_DURABLE, RealDisk, times_slept};
+pub use super::os::{DSYNC_IS_DURABLE, Mapping, RealDisk, times_slept};
 pub use super::portable::PortableDisk;
 use super::random::random_u128;
 

@@ -1,6 +1,8 @@
 //! What is specific to macOS. Keep it small, because the tests on Linux cannot run it.
 
 use std::ffi::CStr;
+use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -12,6 +14,20 @@ pub use super::portable::PortableDisk as RealDisk;
 pub const DSYNC_IS_DURABLE: bool = false;
 /// Unlike on Linux, this clock includes the time in suspend (`clock_gettime(3)`).
 pub(super) const CLOCK: ClockId = ClockId::Monotonic;
+
+/// No file is mapped, because macOS cannot pass the pages of a mapping to a socket.
+#[derive(Debug)]
+pub enum Mapping {}
+
+impl Mapping {
+    pub fn bytes_for(_range: &Range<u64>) -> usize {
+        0
+    }
+
+    pub fn load<T>(_file: &File, _range: &Range<u64>, _inspect: impl FnOnce(&[u8]) -> T) -> Option<(Self, T)> {
+        None
+    }
+}
 
 pub(super) fn boot_id() -> Option<String> {
     let value = sysctl::<64>(c"kern.bootsessionuuid")?;

@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::os::fd::AsFd;
 
 #[cfg(not(feature = "sim"))]
@@ -20,6 +21,7 @@ pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 #[cfg(not(feature = "sim"))]
 pub use tokio::net::{TcpListener, TcpStream};
 
+use super::disk::Mapping;
 #[cfg(feature = "sim")]
 pub use crate::sim::net::{
     DetachedListener, DetachedStream, OwnedReadHalf, OwnedWriteHalf, TcpListener, TcpStream, attach, attach_listener,
@@ -80,6 +82,26 @@ pub fn try_send_file<'a>(
     });
     #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
     file().map_or(Ok(0), |file| try_copy_file(stream, file, position, length))
+}
+
+/// Like [`try_send_file`], for many `ranges` of a mapped file at once. `is_valid` is called only if the socket may be
+/// writable. Returns 0 if it returns false, or if the bytes cannot be read.
+pub fn try_send_mapped(
+    stream: &TcpStream,
+    mapping: &Mapping,
+    is_valid: impl FnOnce() -> bool,
+    ranges: impl Iterator<Item = Range<u64>>,
+) -> io::Result<usize> {
+    #[cfg(all(target_os = "linux", not(feature = "sim")))]
+    return stream.try_io(tokio::io::Interest::WRITABLE, || {
+        let sent = if is_valid() { mapping.send(stream.as_fd(), ranges) } else { Ok(0) };
+        sent.or_else(|error| if error.raw_os_error() == Some(libc::EFAULT) { Ok(0) } else { Err(error) })
+    });
+    #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
+    {
+        let _ = (stream, mapping, is_valid, ranges);
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 #[cold]

@@ -39,7 +39,11 @@ struct Entry {
 }
 
 /// The inode and change time of a file.
-type Stamp = (u64, i64, i64);
+pub(crate) type Stamp = (u64, i64, i64);
+
+pub(crate) fn stamp_of(file: &Metadata) -> Stamp {
+    (file.ino(), file.ctime(), file.ctime_nsec())
+}
 
 /// The ranges that were verified since `since`, while the file had `stamp`.
 #[derive(Debug)]
@@ -62,7 +66,7 @@ pub(crate) struct Ticket {
 impl Loans {
     /// Starts a read of `range`. Returns `None` while the file is being truncated.
     pub(crate) fn begin(&self, uid: SegmentUid, file: &Metadata, range: &Range<u64>) -> Option<Ticket> {
-        let stamp = (file.ino(), file.ctime(), file.ctime_nsec());
+        let stamp = stamp_of(file);
         let is_settled = file.ctime() * 1000 + file.ctime_nsec() / 1_000_000 + SETTLE_MS <= now_ms() as i64;
         let Table { files, last_version } = &mut *self.0.lock();
         let entry = files.entry(uid).or_insert_with(|| Entry { version: Some(next(last_version)), ..Entry::default() });

@@ -207,7 +207,7 @@ fn only_a_backlog_is_read_ahead_and_never_beyond_a_damaged_batch() {
         let position = segment.inner().state().position_before(damaged) + 1000;
         fixture.file.write_all_at(&[0xff], position).unwrap();
         assert_eq!(read_far(segment, 0, 8), 8);
-        let prepared = segment::read_ahead::read(segment.inner(), 8, 1, 1);
+        let prepared = segment::read_ahead::read(segment.inner(), 8, 1, 1, segment::read_ahead::Access::Copying);
         assert_eq!(prepared.is_some(), cold > 0);
         assert_eq!(read_far(segment, 9, RECORDS), damaged);
         assert_eq!(read_far(segment, damaged + 1, RECORDS), RECORDS);

@@ -7,7 +7,7 @@ use super::*;
 const BATCH: u64 = 2;
 const COUNT: u64 = 6000;
 
-fn open_registered(store: &Store, spec: SegmentSpec) -> Segment {
+pub(super) fn open_registered(store: &Store, spec: SegmentSpec) -> Segment {
     let segment = store.create_observed(spec, Arc::new(NoopObserver));
     store.record_replicas(&[(segment.clone(), true)], Some(spec.uid)).unwrap();
     segment

@@ -50,3 +50,19 @@ fn a_fence_fsyncs_the_deferred_batches() {
     store.fence(&[(segment.clone(), Epoch(9))]).unwrap();
     assert!(!segment.inner().state().has_deferred());
 }
+
+#[test]
+fn the_recorded_length_includes_a_deferred_batch_only_after_its_fsync() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(StoreConfig { flush_interval_ms: 3_600_000, ..StoreConfig::new(dir.path()) }).unwrap();
+    let segment = damage::open_registered(&store, spec(1, Durability::Synced));
+    let shared = &store.running.shared;
+    let record = || {
+        flush::clean_marker::record_lengths(shared, &[Arc::clone(segment.inner())], 1);
+        shared.fences.get(segment.spec().uid).unwrap().length_min
+    };
+    [Fsync::Required, Fsync::Deferred].into_iter().for_each(|fsync| store_one(&segment, fsync));
+    assert!(record() < 2);
+    segment.fsync_deferred().unwrap();
+    assert_eq!(record(), 2);
+}

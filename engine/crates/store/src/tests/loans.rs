@@ -79,7 +79,7 @@ fn load(batch: &ReadBatch<RecordBytes>) -> Bytes {
     batch.records.in_memory().cloned().unwrap_or_else(|| {
         let (mut open, range) = (OpenLoan::default(), range_of(batch));
         let bytes = RealDisk.read_new(open.file_of(range).unwrap(), range.position(), batch.records.len()).unwrap();
-        assert!(range.is_batch_of(&bytes) && !range.is_batch_of(&bytes[1..]));
+        assert!(range.checksum().matches(&bytes) && !range.checksum().matches(&bytes[1..]));
         bytes.into()
     })
 }

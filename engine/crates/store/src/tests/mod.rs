@@ -156,6 +156,8 @@ mod lent_batches;
 mod lists;
 #[cfg(target_os = "linux")]
 mod loans;
+#[cfg(target_os = "linux")]
+mod mapped_windows;
 mod memory;
 mod power_loss;
 mod reads;

@@ -1,11 +1,13 @@
 //! What is specific to Linux. `macos.rs` has the same items.
 
 mod disk;
+mod mapping;
 mod mount;
 
 use rustix::time::ClockId;
 
 pub use self::disk::RealDisk;
+pub use self::mapping::Mapping;
 pub(super) use self::mount::id as mount_id;
 
 /// A write with `O_DSYNC` also flushes the drive's cache.
