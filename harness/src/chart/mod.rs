@@ -33,6 +33,8 @@ pub const CHART_DIR: &str = "charts";
 pub const FIRST: &str = "writes-per-second";
 /// The same for the chart of the whole result.
 pub const OVERVIEW: &str = "overview";
+/// File stem of the short form of the overview, which the README shows.
+pub const HEADLINES: &str = "headlines";
 
 /// A chart of one measure under one load.
 #[derive(Debug, Clone)]
@@ -130,20 +132,20 @@ pub fn wrap(text: &str, width: usize) -> Vec<String> {
 /// written as PNG. Returns the files written.
 pub fn write<'f>(
     figures: impl Iterator<Item = &'f Figure>,
-    overview: Option<&Overview>,
+    overviews: impl Iterator<Item = (&'static str, Overview)>,
     dir: &Path,
 ) -> Result<Vec<PathBuf>, ReportError> {
     let dir = dir.join(CHART_DIR);
     fs::create_dir_all(&dir).map_err(ReportError::io(&dir))?;
     for path in fs::read_dir(&dir).map_err(ReportError::io(&dir))?.flatten().map(|entry| entry.path()) {
-        // A build that cannot draw the PNG keeps it, because the README shows it.
+        // A build that cannot draw the PNG keeps it, because it is part of a published run.
         if path.extension().is_some_and(|ending| ending == "svg" || cfg!(feature = "png") && ending == "png") {
             fs::remove_file(&path).map_err(ReportError::io(&path))?;
         }
     }
     let mut files: Vec<PathBuf> = Vec::new();
-    let overview = overview.map(|overview| (OVERVIEW.to_owned(), svg::overview_image(overview)));
-    for (mut stem, svg) in figures.map(|figure| (figure.stem(), svg::image(figure))).chain(overview) {
+    let overviews = overviews.map(|(stem, overview)| (stem.to_owned(), svg::overview_image(&overview)));
+    for (mut stem, svg) in figures.map(|figure| (figure.stem(), svg::image(figure))).chain(overviews) {
         // A custom profile can have cases that differ in something that the title omits.
         if files.contains(&dir.join(format!("{stem}.svg"))) {
             stem = format!("{stem}-{}", files.len());

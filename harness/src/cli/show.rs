@@ -17,9 +17,6 @@ pub enum Show {
     Report {
         /// Directory of the run, such as results/latest.
         dir: PathBuf,
-        /// Also replace the scorecard in this Markdown file. It gets the headlines.
-        #[arg(long, value_name = "FILE")]
-        readme: Option<PathBuf>,
     },
     /// Save a run as a single file for a pull request, and rebuild the page that compares all machines.
     Publish {
@@ -50,11 +47,8 @@ pub enum Show {
 /// Runs the subcommand and prints its results to standard output.
 pub fn run(command: &Show) -> Result<(), PublishError> {
     match command {
-        Show::Report { dir, readme } => {
+        Show::Report { dir } => {
             list(&report::write(dir)?);
-            if let Some(readme) = readme {
-                report::update_readme(dir, readme)?;
-            }
             print!("{}", report::terminal(dir)?);
         }
         Show::Publish { dir: Some(dir), results } => list(&published::publish(dir, results)?),

@@ -86,17 +86,28 @@ pub fn first(view: &View<'_>) -> Option<Figure> {
 pub fn overview(card: &Scorecard) -> Option<Overview> {
     let shown = card.overview();
     let lines: Vec<&Line> = shown.compared().collect();
+    let groups = lines.chunk_by(|a, b| a.category() == b.category());
+    ratios(card, groups.map(|lines| (lines[0].category().name(), lines.to_vec())))
+}
+
+/// Returns the README's chart, or `None` if the run has none of its lines.
+pub fn headlines(card: &Scorecard) -> Option<Overview> {
+    let groups = [("Main figures", card.headlines()), ("Largest losses in speed and CPU time", card.largest_losses())];
+    ratios(card, groups.into_iter().filter(|(_, lines)| !lines.is_empty()))
+}
+
+fn ratios<'l>(card: &Scorecard, groups: impl Iterator<Item = (&'static str, Vec<&'l Line>)>) -> Option<Overview> {
     let row = |line: &&Line| Row {
         label: line.label.clone(),
         note: line.note.clone(),
         values: [line.brief(0), line.brief(1)],
         ratio: line.ratio,
     };
-    let groups = lines.chunk_by(|a, b| a.category() == b.category());
-    (!lines.is_empty()).then(|| Overview {
+    let groups: Vec<_> = groups.map(|(name, lines)| (name, lines.iter().map(row).collect())).collect();
+    (!groups.is_empty()).then(|| Overview {
         title: format!("{} against {}", card.columns[0].name, card.columns[1].name),
         systems: [0, 1].map(|column| (card.columns[column].name.clone(), card.columns[column].tone)),
-        groups: groups.map(|lines| (lines[0].category().name(), lines.iter().map(row).collect())).collect(),
+        groups,
     })
 }
 

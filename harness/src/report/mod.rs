@@ -36,8 +36,6 @@ use crate::results::{ReportError, Results, RowKey};
 pub const PAGE_FILE: &str = "index.html";
 /// File name of the summary for code hosts, which do not render HTML.
 const SUMMARY_FILE: &str = "summary.md";
-/// The lines between which a Markdown file holds a scorecard.
-const MARKERS: [&str; 2] = ["<!-- scorecard -->\n", "<!-- /scorecard -->"];
 /// Explains the column of ratios.
 const METHOD: &str = "Values are medians. A ratio is estimated from the ratios within each round, so it can differ \
     from the quotient of the medians. Six or more rounds give a 95% interval, and a line is better or worse if \
@@ -48,23 +46,16 @@ pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
     let results = Results::load(dir)?;
     let view = View::of(&results);
     let figures = Figures::of(&view);
-    let mut files = chart::write(figures.iter(), figures::overview(&Scorecard::of(&view)).as_ref(), dir)?;
+    let card = Scorecard::of(&view);
+    let overviews = [(chart::OVERVIEW, figures::overview(&card)), (chart::HEADLINES, figures::headlines(&card))];
+    let overviews = overviews.into_iter().filter_map(|(stem, overview)| Some((stem, overview?)));
+    let mut files = chart::write(figures.iter(), overviews, dir)?;
     for (name, text) in [(SUMMARY_FILE, summary(&view)), (PAGE_FILE, page::page(&view, &figures))] {
         let path = dir.join(name);
         fs::write(&path, text).map_err(ReportError::io(&path))?;
         files.push(path);
     }
     Ok(files)
-}
-
-/// Replaces the scorecard in a Markdown file with the headlines of the run in `dir`.
-pub fn update_readme(dir: &Path, readme: &Path) -> Result<(), ReportError> {
-    let old = fs::read_to_string(readme).map_err(ReportError::io(readme))?;
-    let parts = old.split_once(MARKERS[0]).and_then(|(before, rest)| Some((before, rest.split_once(MARKERS[1])?.1)));
-    let missing = || std::io::Error::other(format!("add the lines {} and {}", MARKERS[0].trim(), MARKERS[1]));
-    let (before, after) = parts.ok_or_else(missing).map_err(ReportError::io(readme))?;
-    let card = text::brief_markdown(&Scorecard::of(&View::of(&Results::load(dir)?)).headlines());
-    fs::write(readme, [before, MARKERS[0], &card, MARKERS[1], after].concat()).map_err(ReportError::io(readme))
 }
 
 /// Returns the first chart for a terminal, or an empty string if the run has no burst.

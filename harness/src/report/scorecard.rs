@@ -9,6 +9,8 @@
 //!
 //! In a run with a baseline or a control, those rows are the second column.
 
+use std::collections::HashSet;
+
 use walrus_drivers::Deployment;
 use walrus_drivers::walrus::BASELINE;
 
@@ -27,7 +29,9 @@ const COLUMNS_MAX: usize = 4;
 const OVERVIEW_LINES: usize = 20;
 /// The workloads that can supply a line at a fixed rate, in order of preference.
 const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
-/// The README's lines. They are fixed, so that a line stays when Walrus loses it. The worst loss follows them.
+/// The README shows this many losses in speed.
+const LOSSES_MAX: usize = 3;
+/// The README's first lines. They are fixed, so that a line stays when Walrus loses it.
 const HEADLINES: [&str; 6] = [
     "Burst writes",
     "Sustained writes",
@@ -162,17 +166,19 @@ impl Scorecard {
         Line::of(view, &self.choose(view, case, measure), measure, &title).into_iter().chain(shared).collect()
     }
 
-    /// Returns the lines that the README shows. The label of the worst loss in speed says that it is.
-    #[must_use]
-    pub fn headlines(mut self) -> Self {
-        let worst = line::largest(self.lines.iter().filter(|line| line.is_loss() && !line.is_cost())).cloned();
-        let find = |label: &&str| self.lines.iter().find(|line| line.label == *label).cloned();
-        self.lines = HEADLINES.iter().filter_map(find).collect();
-        if let Some(worst) = worst {
-            self.lines.retain(|line| (&line.label, &line.source) != (&worst.label, &worst.source));
-            self.lines.push(Line { label: format!("{} (the worst loss in speed)", worst.label), ..worst });
-        }
-        self
+    /// Returns the lines of [`HEADLINES`] that the run has.
+    pub fn headlines(&self) -> Vec<&Line> {
+        HEADLINES.iter().filter_map(|label| self.compared().find(|line| line.label == *label)).collect()
+    }
+
+    /// Returns the largest losses in speed, at most one for each category, and then the largest in CPU time.
+    pub fn largest_losses(&self) -> Vec<&Line> {
+        let mut losses: Vec<&Line> = self.compared().filter(|line| line.is_loss() && !line.is_size()).collect();
+        losses.sort_by(|a, b| b.factor().total_cmp(&a.factor()));
+        let (in_cpu, in_speed): (Vec<&Line>, Vec<&Line>) = losses.into_iter().partition(|line| line.is_cost());
+        let mut categories = HashSet::new();
+        let in_speed = in_speed.into_iter().filter(|line| categories.insert(line.category().name()));
+        in_speed.take(LOSSES_MAX).chain(in_cpu.first().copied()).collect()
     }
 
     /// Returns the lines in which the first two columns both ran.

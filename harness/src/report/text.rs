@@ -18,12 +18,6 @@ pub fn markdown(card: &Scorecard) -> String {
     markdown_table(&rows(card, |line| with_small(&line.label, &line.description()), cell))
 }
 
-/// Like [`markdown`], but without the conditions and with one figure in each cell.
-pub fn brief_markdown(card: &Scorecard) -> String {
-    let cell = |line: &Line, column: usize| line.cells[column].as_ref().map(|cell| cell.text.clone());
-    markdown_table(&rows(card, |line| with_small(&line.label, &line.note), cell))
-}
-
 fn with_small(text: &str, small: &str) -> String {
     if small.is_empty() { text.to_owned() } else { format!("{text}<br><sub>{small}</sub>") }
 }

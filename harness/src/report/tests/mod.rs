@@ -321,21 +321,20 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     let results = reference();
     let (view, readme) = (View::of(&results), read("README.md"));
     let full = Scorecard::of(&view);
-    let headlines = full.clone().headlines();
-    let worst = |card: &Scorecard| {
-        card.lines.iter().filter(|line| line.is_loss() && !line.is_cost()).map(Line::factor).reduce(f64::max)
-    };
-    assert!(headlines.lines.len() >= 6, "a line of `HEADLINES` is missing");
-    assert_eq!(worst(&headlines), worst(&full), "the README shows the worst loss");
-    let is_current = readme.contains(&[MARKERS[0], &text::brief_markdown(&headlines), MARKERS[1]].concat())
+    let worst = full.lines.iter().filter(|line| line.is_loss() && !line.is_cost()).map(Line::factor).reduce(f64::max);
+    assert_eq!(full.headlines().len(), 6, "a line of `HEADLINES` is missing");
+    assert_eq!(full.largest_losses().first().map(|line| line.factor()), worst, "the README shows the worst loss");
+    let headlines = "results/reference/charts/headlines.svg";
+    assert!(readme.contains(headlines));
+    let is_current = Some(read(headlines)) == figures::headlines(&full).as_ref().map(chart::svg::overview_image)
         && read("results/reference/summary.md") == summary(&view)
         && read("results/reference/index.html") == page_of(&results)
         && Some(read("results/reference/charts/overview.svg"))
             == figures::overview(&full).as_ref().map(chart::svg::overview_image)
         && Some(read("results/reference/charts/writes-per-second.svg"))
             == figures::first(&view).as_ref().map(chart::svg::image);
-    assert!(is_current, "run: harness report results/reference --readme README.md");
-    assert!(readme.lines().count() <= 100);
+    assert!(is_current, "run: harness report results/reference");
+    assert!(readme.lines().count() <= 80);
     let all = published::page(&root.join("results")).expect("valid published runs");
     assert!(all == read("results/index.html"), "run: harness publish");
 }
