@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # SeaweedFS 4.18: two `weed server` processes on one machine, with different `-ip` addresses but the same ports, both
-# start without an error. The first one then acknowledges a write that it cannot return.
+# start without an error. The first one can then no longer store data, but may still acknowledge a write.
 #
 # The parts of one process talk over Unix sockets whose names contain only the port. The second process replaces the
 # first one's sockets, so the first master creates its volumes in the second process's directory.
 #
-# Output seen:
+# Output seen, with a status of 201 in some runs and 500 in others:
 #   PUT 201; readable: no; volumes in first: no, in second: yes
 set -euo pipefail
 work=$(mktemp -d)
@@ -31,6 +31,6 @@ start second 127.0.71.2
 url=http://127.0.71.1:19335/folder/record
 put=$(request -X PUT --data-binary hello --output /dev/null --write-out '%{http_code}' $url)
 readable=$([ "$(request $url || true)" = hello ] && echo yes || echo no)
-seen="PUT $put; readable: $readable; volumes in first: $(has_volumes first), in second: $(has_volumes second)"
-echo "$seen"
-[ "$seen" = "PUT 201; readable: no; volumes in first: no, in second: yes" ]
+seen="readable: $readable; volumes in first: $(has_volumes first), in second: $(has_volumes second)"
+echo "PUT $put; $seen"
+[ "$seen" = "readable: no; volumes in first: no, in second: yes" ]
