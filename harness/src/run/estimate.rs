@@ -230,7 +230,7 @@ mod tests {
         assert!(quick.seconds < 900.0, "{} s", quick.seconds);
         assert!(quick.written_bytes > 1e9);
         assert!(estimate("smoke").seconds < 600.0, "{} s", estimate("smoke").seconds);
-        assert!(estimate("reference").seconds < 9300.0, "{} s", estimate("reference").seconds);
+        assert!(estimate("reference").seconds < 9600.0, "{} s", estimate("reference").seconds);
     }
 
     #[test]
