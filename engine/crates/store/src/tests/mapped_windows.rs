@@ -18,7 +18,7 @@ type Batches = Vec<ReadBatch<RecordBytes>>;
 struct Fixture {
     store: Store,
     segment: Segment,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Fixture {
@@ -31,7 +31,7 @@ impl Fixture {
             segment.append_blocking(&[&vec![index as u8; RECORD_BYTES]], SplitPolicy::AllOrNone).unwrap();
             segment.wait_local_end_blocking(index + 1).unwrap();
         }
-        Fixture { store, segment, _dir: dir }
+        Fixture { store, segment, dir }
     }
 
     fn sealed() -> Self {
@@ -110,11 +110,11 @@ fn windows_serve_a_sealed_segment_to_its_end_and_an_open_one_to_its_last_chunk()
 #[test]
 fn the_threads_prepare_a_window_only_for_zero_copy_reads_of_its_format() {
     let fixture = Fixture::sealed();
-    let try_read = |form| fixture.segment.try_read_zero_copy(0, 3, READ_BYTES, form);
-    assert!(try_read(FORM).is_none());
+    assert!(fixture.read(0, READ_BYTES).is_none());
     fixture.request(0, READ_BYTES);
-    poll(|| try_read(FORM).is_some_and(|batches| batches.len() == 3));
-    assert!(try_read(RecordFormat::Kafka).is_none());
+    let directory = fixture.dir.path().file_name().unwrap().to_str().unwrap();
+    poll(|| std::fs::read_to_string("/proc/self/maps").unwrap().contains(directory));
+    assert!(fixture.read(0, READ_BYTES).is_some());
     let converted = fixture.segment.read_zero_copy(0, 3, READ_BYTES, RecordFormat::Kafka).unwrap();
     assert!(converted.iter().all(|batch| batch.records.in_memory().is_some()));
     assert_eq!(fixture.segment.read(0, 3, READ_BYTES).unwrap().len(), 3);

@@ -74,10 +74,12 @@ enum Access {
     /// Fails instead of waiting for the device.
     Cached,
     Blocking,
+    /// Blocks too, but leaves large batches in their files.
+    ZeroCopy,
 }
 
-/// Reads from the local replicas. A small read from the page cache runs on the calling thread, as does one that was
-/// verified ahead. Any other runs on the blocking thread pool.
+/// Reads from the local replicas. A small read from the page cache runs on the calling thread, and any other on the
+/// blocking thread pool.
 pub(super) async fn read(
     budget: &ReadBudget,
     partition: &Arc<Partition>,
@@ -102,8 +104,9 @@ pub(super) async fn read(
     let is_backfill =
         request.reader != Reader::Internal && (entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES);
     drop(entry);
+    let access = if request.zero_copy { Access::ZeroCopy } else { Access::Blocking };
     let partition = Arc::clone(partition);
-    read_on_pool(budget, is_backfill, move |decoder| read_local(&partition, request, Access::Blocking, decoder)).await
+    read_on_pool(budget, is_backfill, move |decoder| read_local(&partition, request, access, decoder)).await
 }
 
 /// Runs a read on the blocking thread pool, once the budget allows it. Repeats it if it needs a larger decoder.
@@ -257,18 +260,14 @@ fn read_segment(
     let bytes_left = request.max_bytes.saturating_sub(read.bytes());
     let records_left = request.max_records - read.count;
     let copied = |batches: Vec<ReadBatch>| batches.into_iter().map(Into::into).collect();
-    // Compacted and mirrored segments are always copied into memory. They can contain empty batches, which `Fetch` must
-    // leave out, and for that it needs the batch headers.
-    let may_lend = request.zero_copy && entry.rewrite == 0 && !entry.mirrored;
     let batches = match access {
-        Access::Cached => Ok(match segment.try_read(from, records_left, bytes_left) {
-            None if may_lend => {
-                segment.try_read_zero_copy(from, records_left, bytes_left, request.format).unwrap_or_default()
-            }
-            small => copied(small.unwrap_or_default()),
-        }),
-        Access::Blocking if may_lend => segment.read_zero_copy(from, records_left, bytes_left, request.format),
-        Access::Blocking => segment.read(from, records_left, bytes_left).map(copied),
+        Access::Cached => Ok(copied(segment.try_read(from, records_left, bytes_left).unwrap_or_default())),
+        // Compacted and mirrored segments are always copied into memory. They can contain empty batches, which `Fetch`
+        // must leave out, and for that it needs the batch headers.
+        Access::ZeroCopy if entry.rewrite == 0 && !entry.mirrored => {
+            segment.read_zero_copy(from, records_left, bytes_left, request.format)
+        }
+        Access::Blocking | Access::ZeroCopy => segment.read(from, records_left, bytes_left).map(copied),
     };
     let batches = match batches {
         Err(StoreError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => return Err(lacking()),
