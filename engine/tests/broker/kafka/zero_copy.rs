@@ -75,6 +75,15 @@ impl Fixture {
         files.filter(|file| file.metadata().expect("is open").len() > 1 << 20).collect()
     }
 
+    /// Removes the segments from the page cache.
+    fn evict(&self) {
+        for file in self.segment_files() {
+            file.sync_all().expect("syncs");
+            // SAFETY: a plain system call on an open descriptor.
+            unsafe { libc::posix_fadvise(std::os::fd::AsRawFd::as_raw_fd(&file), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        }
+    }
+
     fn proc(&self, name: &str) -> PathBuf {
         format!("/proc/{}/{name}", self.broker.process.pid()).into()
     }
@@ -96,11 +105,7 @@ fn corruption_that_appears_between_two_fetches_is_reported() {
 fn a_reply_whose_pages_are_evicted_is_completed_by_copying() {
     let fixture = Fixture::start();
     let clients = fixture.request();
-    for file in fixture.segment_files() {
-        file.sync_all().expect("syncs");
-        // SAFETY: a plain system call on an open descriptor.
-        unsafe { libc::posix_fadvise(std::os::fd::AsRawFd::as_raw_fd(&file), 0, 0, libc::POSIX_FADV_DONTNEED) };
-    }
+    fixture.evict();
     fixture.expect(clients, RECORDS);
 }
 
@@ -121,4 +126,39 @@ fn stalled_replies_keep_no_deleted_file_open_and_end_with_a_disconnect() {
         client.raw.stream.read_to_end(&mut received).expect("the connection is closed");
         assert!(received.len() < (RECORDS - 1) * RECORD_BYTES, "the records were never copied into memory");
     }
+}
+
+#[test]
+fn a_backlog_is_sent_from_mappings_that_end_with_their_threads() {
+    let fixture = Fixture::start();
+    let is_mapped = || fs::read_to_string(fixture.proc("maps")).expect("reads").contains(".seg");
+    let has_threads = || {
+        let tasks = fs::read_dir(fixture.proc("task")).expect("lists").flatten();
+        tasks.filter_map(|task| fs::read(task.path().join("comm")).ok()).any(|name| name == b"walrus-ahead\n")
+    };
+    // Only what lies well before the end of an open segment is read ahead.
+    let mut client = fixture.connect();
+    for value in fixture.values.iter().cycle().take(2 * RECORDS) {
+        assert_eq!(client.produce("kafka", batch(&[value], Compression::None)).error_code, 0);
+    }
+    if rustix::fs::statfs(fixture.dir.path()).expect("exists").f_type == libc::TMPFS_MAGIC {
+        return println!("SKIPPED: the files of a tmpfs cannot leave the page cache");
+    }
+    eventually("a scan uses a mapped window", || {
+        fixture.evict();
+        let (mut offset, mut was_mapped) = (0, false);
+        // Stop halfway, so that the last windows are never read.
+        while offset < 3 * RECORDS / 2 {
+            client.send(&fetch_request("kafka", offset as i64, 0).with_max_bytes(1 << 20), 11);
+            let found = records(&client.receive::<FetchRequest>(11).responses[0].partitions[0]);
+            assert!(!found.is_empty(), "nothing at offset {offset}");
+            for record in found {
+                assert!(record.value.expect("a value") == fixture.values[offset % RECORDS], "at offset {offset}");
+                offset += 1;
+            }
+            was_mapped |= is_mapped() && has_threads();
+        }
+        was_mapped
+    });
+    eventually("the windows expire", || !is_mapped() && !has_threads());
 }
