@@ -42,7 +42,7 @@ export function time(ms) {
 /** Writes ascending runs as ranges: `0–3, 7`. */
 export function ranges(numbers) {
   const runs = [];
-  for (const number of [...numbers].sort_cold((a, b) => a - b)) {
+  for (const number of [...numbers].sort((a, b) => a - b)) {
     if (runs.at(-1)?.[1] === number - 1) runs.at(-1)[1] = number;
     else runs.push([number, number]);
   }

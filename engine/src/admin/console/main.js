@@ -88,17 +88,14 @@ function showFrame(cluster, error) {
       `Node ${cluster.node_id} · version ${cluster.version} · feature level ${cluster.feature_level}`,
     );
   }
-  show(
-    byId("notices"),
-    error instanceof Rejected
-      ? notice("critical", "The request failed:", error.message)
-      : error &&
-          notice(
-            "critical",
-            "This node does not respond.",
-            `Retrying; other nodes serve the same console. (${error.message})`,
-          ),
-  );
+  show(byId("notices"), error && failure(error, Boolean(cluster)));
+}
+
+function failure(error, hasResponded) {
+  if (error instanceof Rejected) return notice("critical", "The request failed:", error.message);
+  if (hasResponded) return notice("critical", "The page failed to load:", error.message);
+  const remedy = `Retrying; other nodes serve the same console. (${error.message})`;
+  return notice("critical", "This node does not respond.", remedy);
 }
 
 addEventListener("hashchange", navigate);

@@ -157,7 +157,7 @@ function legend(partitions, isTiered) {
   const leaders = new Set(partitions.flatMap((partition) => partition.segments.map((segment) => segment.leader)));
   return [
     "Segment led by",
-    [...leaders].sort_cold((a, b) => a - b).map((node) => el("span", el(`i.${color(node)}`), `node ${node}`)),
+    [...leaders].sort((a, b) => a - b).map((node) => el("span", el(`i.${color(node)}`), `node ${node}`)),
     el("span", el("i.neutral.open"), "open"),
     el("span", el("i.critical"), "lacks a replica"),
     isTiered && [
@@ -220,7 +220,7 @@ export function settingsPage(view) {
     show(
       list,
       table(
-        settings.sort_cold((a, b) => b.is_set - a.is_set),
+        settings.sort((a, b) => b.is_set - a.is_set),
         "You need the permission DescribeConfigs on this topic to see its settings.",
         [
           ["Setting", "mono", (setting) => setting.name],

@@ -103,7 +103,6 @@ fn every_node_shows_the_lag_and_the_locks_of_a_share_group() {
 }
 
 #[test]
-#[ignore = "long: starts a browser"]
 fn the_pages_render_a_share_group() {
     let cluster = Cluster::start_open(3, &[]);
     let _workers = start_workers(&cluster);
@@ -115,7 +114,6 @@ fn the_pages_render_a_share_group() {
 }
 
 #[test]
-#[ignore = "long: starts a browser"]
 fn the_pages_render_untrusted_records_and_a_failed_node() {
     let mut cluster = Cluster::start_open(3, &[]);
     cluster.register("clicks", &["partitions=3"]);
@@ -136,7 +134,8 @@ fn the_pages_render_untrusted_records_and_a_failed_node() {
     browse(&cluster, 2, &steps);
     cluster.node_mut(3).kill();
     let steps = json!([
-        { "shows": ["Node 3 is down", "runbooks.md#a-node-is-down", "2 of 3"] },
+        { "shows": ["Node 3 is down", "2 of 3"] },
+        { "click": "a[href$='a-node-is-down']", "shows": ["Symptom:", "systemctl start walrus"] },
         { "open": "#/topics/clicks", "shows": ["under-replicated"] },
         { "open": "#/topics/clicks/messages", "shows": [MARKUP] },
         { "open": "#/events", "shows": ["from node 3 to node"] },
@@ -145,7 +144,7 @@ fn the_pages_render_untrusted_records_and_a_failed_node() {
 }
 
 #[test]
-#[ignore = "long: starts a browser"]
+#[ignore = "long: creates 10,000 partitions"]
 fn the_pages_render_10000_partitions() {
     let cluster = Cluster::start_open(3, &[]);
     cluster.register("wide", &["partitions=10000"]);
