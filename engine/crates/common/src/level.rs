@@ -8,7 +8,7 @@
 //! | Level | Release | Adds |
 //! |---|---|---|
 //! | 4 | 0.4.0 | Everything else. It is the lowest level at which this release runs |
-//! | 5 | 0.5.0 | [`Level::REPLICATION_THROTTLES`], [`Level::DELAY_REPORTS`] |
+//! | 5 | 0.5.0 | The constants from [`Level::REPLICATION_THROTTLES`] to [`Level::SEGMENT_PRODUCERS`] |
 //!
 //! Levels 1 to 3 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
 //!
