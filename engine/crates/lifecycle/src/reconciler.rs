@@ -26,7 +26,7 @@ use walrus_metadata::state::{
     ChainVersion, PartitionInfo, PartitionsVersion, Phase, SegmentAt, SegmentInfo, State, TopicConfig,
 };
 use walrus_partitions::partition::transactions::try_last_stable_offset;
-use walrus_partitions::partition::{AppendState, Chain, Partition};
+use walrus_partitions::partition::{AppendState, Chain, Partition, Route};
 use walrus_partitions::read::last_stable::last_stable_offset;
 use walrus_partitions::replication::leader::LedSegment;
 use walrus_partitions::replication::queue::ReplicaQueue;
@@ -123,7 +123,7 @@ pub async fn run(log: Arc<Log>) {
             let outcome = loop {
                 match tokio::time::timeout(SLOW_PASS_INTERVAL, &mut pass).await {
                     Ok(outcome) => break outcome,
-                    Err(_) => report_pending_takeovers(&log, reconciled),
+                    Err(_) => report_outdated_routes(&log, reconciled),
                 }
             };
             if outcome.is_err() {
@@ -141,21 +141,28 @@ pub async fn run(log: Arc<Log>) {
     }
 }
 
-/// Records a failed write for each partition that the metadata has given to this node since `reconciled`, but whose
-/// writers this node still redirects.
+/// Records a failed write for each partition that has a new segment since `reconciled`, but whose writers this node
+/// still sends to the old one.
 ///
-/// If a pass hangs on the disk, the previous leader sends writers here, and this node sends them back. Neither counts a
-/// redirect as a failure, so the cluster would look healthy although the partition accepts no records.
-fn report_pending_takeovers(log: &Log, mut reconciled: PartitionsVersion) {
-    let assigned: Vec<PartitionId> = log.context().metadata.view(|state| {
-        let is_mine = |info: &PartitionInfo| info.last().leader == log.context().config.node_id;
+/// If a pass hangs on the disk, the old segment's leader keeps turning those writers away. No node counts a redirect as
+/// a failure, so the cluster would look healthy although they are stuck.
+fn report_outdated_routes(log: &Log, mut reconciled: PartitionsVersion) {
+    let context = log.context();
+    // A node without a lease is a problem already, and its clients move on. It must not make the partitions that other
+    // nodes serve look unavailable.
+    let has_lease = context.lease.is_valid();
+    let current: Vec<(NodeId, SegmentUid)> = context.metadata.view(|state| {
         let changed = state.partitions.changed_since(&mut reconciled, [].iter());
-        changed.into_iter().filter(|id| state.partition_by_id(*id).is_some_and(is_mine)).collect()
+        let infos = changed.into_iter().filter_map(|id| state.partition_by_id(id));
+        let reported = infos.filter(|info| has_lease || info.last().leader == context.config.node_id);
+        reported.map(|info| (info.last().leader, info.last().uid(info.id))).collect()
     });
-    for partition in assigned.into_iter().filter_map(|id| log.partitions().by_id(id)) {
-        let redirects = matches!(partition.chain().writing, AppendState::Elsewhere(_));
-        if redirects {
-            log.failed_write(&partition, &"its new leader is still applying metadata changes; check that node's disk");
+    for (leader, uid) in current {
+        if let Some(partition) = log.partitions().by_id(uid.partition_id)
+            && let (Route::Node(target), known) = partition.route_and_last()
+            && (target, known.uid) != (leader, uid)
+        {
+            log.failed_write(&partition, &"the node is still applying metadata changes; check its disk");
         }
     }
 }
