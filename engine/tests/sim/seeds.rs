@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::{Command, Output};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -87,7 +88,8 @@ pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
     failed.is_empty()
 }
 
-/// Runs up to `count` of the seeds that suit an injected bug, until one detects it. Returns false if none does.
+/// Runs up to `count` of the seeds that suit an injected bug, until one detects it. Returns false if none does, or if
+/// one also fails without the bug.
 pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
     let (_, injected) = injected_bugs::ALL.iter().find(|(name, _)| *name == bug).expect("the name was checked");
     let needs_permanent_fault =
@@ -98,6 +100,7 @@ pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
     let number_of = |seed: u64| seeds.partition_point(|earlier| *earlier <= seed);
     let began = Instant::now();
     let found = Mutex::new(None::<(u64, String)>);
+    let fails_without_bug = AtomicBool::new(false);
     in_parallel(&seeds, Some(bug), None, |seed, output| {
         if output.status.success() && number_of(seed).is_multiple_of(PROGRESS_SEEDS) {
             println!("bug {bug}: still searching after {} of {count} seeds", number_of(seed));
@@ -108,6 +111,7 @@ pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
         // A failure counts only if the seed passes without the bug, which rules out false alarms and a lack of memory.
         if !run(seed, None, None).status.success() {
             println!("bug {bug}: seed {seed} also FAILS without the bug; replay it with: make sim SEED={seed}");
+            fails_without_bug.store(true, Ordering::Relaxed);
             return true;
         }
         let mut found = found.lock();
@@ -124,7 +128,7 @@ pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
     let property = text.lines().find(|line| line.starts_with("  ")).unwrap_or(&text).trim();
     let seconds = began.elapsed().as_secs();
     println!("bug {bug}: found by seed {seed}, number {} of {count}, in {seconds} s: {property}", number_of(seed));
-    true
+    !fails_without_bug.into_inner()
 }
 
 /// Returns true if two runs of `seed`, one of them with `--trace`, produce the same trace hash.
@@ -157,16 +161,16 @@ pub fn test() -> bool {
     deterministic && succeeded && found
 }
 
-/// Searches for every injected bug. Returns false if any is missed.
+/// Searches for every injected bug. Returns false if any search fails.
 pub fn find_all_bugs() -> bool {
     let count = injected_bugs::ALL.len();
-    let mut missed = Vec::new();
+    let mut failed = Vec::new();
     for (number, (name, _)) in (1..).zip(injected_bugs::ALL) {
         println!("bug {name}: searching ({number} of {count})");
         if !find_bug(name, 0, BUG_SEEDS) {
-            missed.push(name);
+            failed.push(name);
         }
     }
-    println!("simulation: {} of {count} bugs found; missed: {missed:?}", count - missed.len());
-    missed.is_empty()
+    println!("simulation: {} of {count} searches passed; failed: {failed:?}", count - failed.len());
+    failed.is_empty()
 }
