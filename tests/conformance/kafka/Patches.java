@@ -4,6 +4,8 @@ import static net.bytebuddy.matcher.ElementMatchers.takesArguments;
 import java.io.File;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Set;
+import java.util.TreeSet;
 import net.bytebuddy.ByteBuddy;
 import net.bytebuddy.asm.Advice;
 import net.bytebuddy.dynamic.DynamicType;
@@ -12,6 +14,7 @@ import org.apache.kafka.common.internals.Topic;
 import org.apache.kafka.common.protocol.ApiKeys;
 import org.apache.kafka.common.protocol.Message;
 import org.apache.kafka.common.requests.AbstractResponse;
+import org.apache.kafka.common.test.api.Type;
 
 /**
  * Writes changed copies of some classes of Kafka's test framework, of its client and of JUnit into the directory
@@ -23,6 +26,8 @@ public class Patches {
             patch("org.apache.kafka.common.test.junit.RaftClusterInvocationContext")
                 .method(named("getAdditionalExtensions"))
                 .intercept(call(ClusterTests.class, "extensions").withField("clusterConfig", "isCombined")),
+            patch("org.apache.kafka.common.test.api.ClusterConfig")
+                .visit(Advice.to(ClusterTypes.class).on(named("clusterTypes"))),
             patch("kafka.server.QuorumTestHarness")
                 .method(named("newKRaftQuorum").and(takesArguments(2)))
                 .intercept(call(HarnessTests.class, "quorum").withThis()),
@@ -57,6 +62,14 @@ public class Patches {
     private static MethodCall call(Class<?> type, String name) {
         return MethodCall.invoke(
             Arrays.stream(type.getMethods()).filter(method -> method.getName().equals(name)).findAny().orElseThrow());
+    }
+
+    /** The order of the types numbers a test's invocations. That of Kafka's set can differ between runs. */
+    static class ClusterTypes {
+        @Advice.OnMethodExit
+        static void exit(@Advice.Return(readOnly = false) Set<Type> types) {
+            types = new TreeSet<>(types);
+        }
     }
 
     static class LatestVersion {
