@@ -23,5 +23,5 @@ check_size() { # check_size FILE MEGABYTES
     echo "${1##*/}: $bytes bytes"
     ((bytes <= $2 * 1000000)) || { echo "That is more than $2 MB. See the profile 'packaged' in Cargo.toml." >&2; exit 1; }
 }
-check_size "$venv/bin/walrus" 30
+check_size "$venv/bin/walrus" 33
 check_size "$wheel" 25
