@@ -45,7 +45,7 @@ fn a_takeover_that_waits_for_the_disk_counts_as_a_failing_write() {
 #[test]
 fn forwarding_to_a_former_leader_counts_as_a_failing_write() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
-    let mut nodes = Running::start_cluster(&dirs.each_ref().map(|dir| dir.path()));
+    let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     nodes[0].client().register("t", TopicSettings::default()).expect("is registered");
     nodes[0].client().put("t", b"opens the segment").expect("is stored");
     let partition = |node: &Running| eventually("the node knows the topic", || node.log().partitions().get("t"));
