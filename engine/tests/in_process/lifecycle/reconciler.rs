@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 
-use walrus_client::protocol::status::RequestKind;
+use walrus_client::protocol::status::{ProblemKind, RequestKind, problems};
 use walrus_common::types::TopicSettings;
 use walrus_partitions::rollover::hand_over_to;
 
@@ -43,7 +43,7 @@ fn a_takeover_that_waits_for_the_disk_counts_as_a_failing_write() {
 }
 
 #[test]
-fn forwarding_to_a_former_leader_counts_as_a_failing_write() {
+fn forwarding_to_a_former_leader_is_a_problem_while_the_node_has_a_lease() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     nodes[0].client().register("t", TopicSettings::default()).expect("is registered");
@@ -55,8 +55,15 @@ fn forwarding_to_a_former_leader_counts_as_a_failing_write() {
     let _stall = stall_reconciler(bystander);
     leader.runtime.block_on(hand_over_to(leader.log(), vec![(partition(leader), successor.context().config.node_id)]));
 
-    let id = partition(bystander).id;
-    eventually("the bystander records the failure", || {
-        bystander.log().failures().partitions(RequestKind::Write).contains(&id).then_some(())
+    let mut client = successor.client();
+    eventually("the status reports the failure", || {
+        let report = serde_json::from_str(client.cluster_status().ok()?).expect("a cluster report");
+        problems(&report).into_iter().find(|problem| problem.kind == ProblemKind::WritesFailing)
+    });
+
+    // Its clients now move on to the other nodes, which serve the partition.
+    bystander.context().lease.revoke();
+    eventually("the failure ends", || {
+        bystander.log().failures().partitions(RequestKind::Write).is_empty().then_some(())
     });
 }
