@@ -12,4 +12,5 @@ mod lifecycle;
 mod nodes;
 mod partitions;
 mod server;
+mod shutdown;
 mod stuck_threads;

@@ -86,6 +86,27 @@ pub fn start(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Segment, fail
     });
 }
 
+/// Ends every segment that this node leads, because it is shutting down, and waits until they are sealed.
+///
+/// That includes the rollovers that had begun before, and those that turn into a recovery. Their records in flight get
+/// an outcome only while this node still replicates and applies metadata.
+///
+/// It does not wait for segments that the node is assigned later, which the reconciler ends as it opens them. If all
+/// nodes stop together, they would pass those to each other without end.
+pub async fn hand_over_all(log: &Arc<Log>) {
+    log.wait_reconciled().await;
+    let led_segment = |partition: Arc<Partition>| {
+        let chain = partition.chain();
+        (chain.is_led() || chain.is_rolling_over()).then(|| (Arc::clone(&partition), chain.last().number))
+    };
+    let led: Vec<_> = log.partitions().all().into_iter().filter_map(led_segment).collect();
+    hand_over(log, led.iter().map(|(partition, _)| Arc::clone(partition)).collect()).await;
+    for (partition, number) in led {
+        partition.wait_for(|chain| (chain.last().number != number || !chain.is_rolling_over()).then_some(())).await;
+    }
+    log.wait_reconciled().await;
+}
+
 /// Rolls over many partitions with batched commands, and waits until the metadata shows the outcome. The Raft leader
 /// chooses the next leaders.
 pub async fn hand_over(log: &Arc<Log>, partitions: Vec<Arc<Partition>>) {

@@ -63,6 +63,12 @@ pub struct PeerListener {
 }
 
 impl PeerListener {
+    /// Makes the handshake of every further data connection fail. [`PeerListener::accept`] still yields those whose
+    /// handshake has succeeded.
+    pub fn close(&mut self) {
+        self.accepted.close();
+    }
+
     /// Returns the next connection, registered with the caller's runtime, or `None` once the node stops.
     pub async fn accept(&mut self) -> Option<DataConnection> {
         loop {
@@ -189,6 +195,8 @@ impl Acceptor {
             io::Error::new(io::ErrorKind::InvalidInput, text)
         };
         let share = is_data.then(|| self.shares.take(from.ip()).ok_or_else(too_many)).transpose()?;
+        // The same holds if the listener is closed.
+        let permit = if is_data { Some(self.data.reserve().await.map_err(io::Error::other)?) } else { None };
         handshake::answer(&mut stream, &reply).await?;
         if reply.verdict != Verdict::Welcome {
             let caller = Caller { from, is_node: stream.is_tls() };
@@ -201,9 +209,8 @@ impl Acceptor {
         }
         self.peers.learn(hello.from, &hello.address);
         let stream = stream.detach()?;
-        if let Some(share) = share {
-            // If the listener is gone, dropping the connection closes it.
-            let _ = self.data.send((hello, stream, share)).await;
+        if let Some((permit, share)) = permit.zip(share) {
+            permit.send((hello, stream, share));
             return Ok(());
         }
         let (requests, entry) = (self.requests.clone(), self.served.insert());

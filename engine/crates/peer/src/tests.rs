@@ -55,7 +55,8 @@ async fn a_stranger_at_a_learned_address_cannot_stop_a_node() {
 async fn a_replaced_data_directory_is_rejected_in_both_directions() {
     let (listener, address) = bind().await;
     let here = of_generations(NodeId(1), &address, "", 1, 1);
-    tokio::spawn(Acceptor::new(here.clone(), Vec::new()).0.run(listener));
+    let (acceptor, _, _connections, _) = Acceptor::new(here.clone(), Vec::new());
+    tokio::spawn(acceptor.run(listener));
     let reason = |result: Result<DataConnection, PeerError>| result.unwrap_err().to_string();
     let old = of_generations(NodeId(2), "127.0.0.1:1", &address, 0, 0);
     assert!(reason(old.connect_data(NodeId(1)).await).contains("has replaced this one"));
@@ -119,6 +120,20 @@ async fn a_stopped_node_drops_its_connection_and_is_reported_gone() {
     let _ = control.call(Vec::new()).await;
     lost.await;
     assert!(client.is_gone(NodeId(1)).await);
+}
+
+#[tokio::test]
+async fn a_closed_listener_yields_exactly_the_connections_whose_handshake_succeeded() {
+    let (listener, address) = bind().await;
+    let (acceptor, _, mut connections, _) = Acceptor::new(peers(NodeId(1), &address, ""), Vec::new());
+    tokio::spawn(acceptor.run(listener));
+    let client = peers(NodeId(2), "", &address);
+    let _early = client.connect_data(NodeId(1)).await.unwrap();
+    connections.close();
+    assert!(client.connect_data(NodeId(1)).await.unwrap_err().to_string().contains("may be stopping"));
+    assert!(client.connect(NodeId(1), Purpose::Control).await.is_ok(), "Raft stops later");
+    assert!(connections.accept().await.is_some());
+    assert!(connections.accept().await.is_none());
 }
 
 /// Polls once.

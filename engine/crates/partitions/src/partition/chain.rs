@@ -241,6 +241,11 @@ impl Chain {
         }
     }
 
+    /// Returns true if this node has begun a rollover, and the next segment has no leader yet.
+    pub(crate) fn is_rolling_over(&self) -> bool {
+        matches!(self.writing, AppendState::RollingOver) && self.rollover_since.is_some()
+    }
+
     /// Returns the node that currently serves the partition.
     pub(crate) fn route(&self) -> Route {
         match self.writing {

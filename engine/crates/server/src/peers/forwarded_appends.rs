@@ -48,7 +48,12 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
         let index = body.try_get_u64_le().map_err(io::Error::other)?;
         // Apply the metadata that the sender had seen, so that both agree on the partition's leader. After a timeout,
         // proceed with the current metadata. That is safe, because an append checks the epoch regardless.
-        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, broker.log.wait_applied(index)).await;
+        tokio::select! {
+            biased;
+            _ = tokio::time::timeout(CATCH_UP_TIMEOUT, broker.log.wait_applied(index)) => {}
+            // The node applies no more metadata, so it would exit before it has answered.
+            () = &mut stopped => return send_stopping(stream).await,
+        }
         let mut reply = vec![0; PREFIX_BYTES];
         reply.put_u8(kind);
         match kind {
@@ -64,7 +69,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
     }
 }
 
-/// Notifies the sender that no further request will be read, so that it can safely retry one in flight on another node.
+/// Notifies the sender that no further request will be handled, so that it can retry one in flight on another node.
 async fn send_stopping(mut stream: Stream) -> io::Result<()> {
     let mut frame = Vec::with_capacity(PREFIX_BYTES + 1);
     put_prefix(&mut frame, 1);

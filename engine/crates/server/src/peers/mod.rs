@@ -30,23 +30,31 @@ pub fn run(listener: PeerListener, status: Arc<Status>) -> BoxFuture<'static, ()
 
 async fn serve_all(mut listener: PeerListener, status: Arc<Status>) {
     let (mut connections, mut accepted_so_far) = (JoinSet::new(), 0);
+    let mut serve_next = |connection| {
+        accepted_so_far += 1;
+        serve(Arc::clone(&status), connection, accepted_so_far)
+    };
     let stopped = status.broker().context.shutdown.stopped();
     tokio::pin!(stopped);
     loop {
         tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Some(connection) => {
-                    accepted_so_far += 1;
-                    connections.spawn(serve(Arc::clone(&status), connection, accepted_so_far));
-                }
-                None => break stopped.await,
-            },
+            Some(connection) = listener.accept() => {
+                connections.spawn(serve_next(connection));
+            }
             // Reap finished tasks, so that the set does not grow.
             Some(_) = connections.join_next() => {}
             () = &mut stopped => break,
         }
     }
-    let ended = async { while connections.join_next().await.is_some() {} };
+    // A peer sends its request right after the handshake. If that connection were dropped without an answer, the peer
+    // could not tell whether the request has taken effect. So refuse new handshakes, and serve the completed ones.
+    listener.close();
+    let ended = async {
+        while let Some(connection) = listener.accept().await {
+            connections.spawn(serve_next(connection));
+        }
+        while connections.join_next().await.is_some() {}
+    };
     // A peer whose request is interrupted will find the new leader.
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, ended).await;
 }
