@@ -211,7 +211,7 @@ fn a_slow_fsync_delays_transactions_and_offset_commits_are_verified_with_it() {
 fn a_backlog_of_small_batches_is_read_from_the_disk() {
     let summary = verified_rows("read-backlog", 2);
     assert!(["batch_bytes=16384", "batch_bytes=4096"].iter().all(|flag| summary.contains(flag)), "{summary}");
-    assert!(flag_values(&summary, "cached_pct").iter().all(|pct| *pct < 5.0), "{summary}");
+    assert!(flag_values(&summary, "cached_pct").iter().all(|pct| *pct <= 5.0), "{summary}");
 }
 
 #[test]

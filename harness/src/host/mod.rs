@@ -6,11 +6,10 @@ pub mod jit;
 pub mod memory;
 pub mod meter;
 pub mod mount;
+pub mod page_cache;
 pub mod proc;
 
-use std::fs::{self, File};
-use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::fs;
 use std::time::{Duration, Instant};
 
 use walrus_worker::meminfo;
@@ -73,64 +72,8 @@ pub fn quiesce() -> Result<(), RunError> {
     Ok(())
 }
 
-/// Syncs, then evicts all files under `dir` from the page cache. Returns the percentage of their bytes that is still
-/// cached.
-pub fn drop_cache(dir: &Path) -> Result<f64, RunError> {
-    quiesce()?;
-    let (mut cached, mut all) = (0, 0);
-    visit(dir, &mut |file| {
-        // SAFETY: the descriptor is open for the length of the call; no memory is passed.
-        unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
-        let bytes = file.metadata()?.len();
-        all += bytes;
-        cached += cached_bytes(file, bytes)?;
-        Ok(())
-    })?;
-    Ok(cached as f64 * 100.0 / all.max(1) as f64)
-}
-
-/// Returns how many bytes of the file are in the page cache, using `mincore`.
-fn cached_bytes(file: &File, bytes: u64) -> Result<u64, std::io::Error> {
-    const PAGE_BYTES: usize = 4096;
-    if bytes == 0 {
-        return Ok(0);
-    }
-    let length = bytes as usize;
-    let mut pages = vec![0u8; length.div_ceil(PAGE_BYTES)];
-    // SAFETY: a fresh read-only mapping of an open file, unmapped below; `mincore` writes one byte
-    // for each of its pages into `pages`, which is that long. No byte of the mapping is touched.
-    let failed = unsafe {
-        let address = libc::mmap(std::ptr::null_mut(), length, libc::PROT_READ, libc::MAP_SHARED, file.as_raw_fd(), 0);
-        if address == libc::MAP_FAILED {
-            return Err(std::io::Error::last_os_error());
-        }
-        let failed = libc::mincore(address, length, pages.as_mut_ptr()) != 0;
-        libc::munmap(address, length);
-        failed
-    };
-    if failed {
-        return Err(std::io::Error::last_os_error());
-    }
-    Ok(pages.iter().filter(|page| **page & 1 == 1).count() as u64 * PAGE_BYTES as u64)
-}
-
-fn visit(dir: &Path, job: &mut dyn FnMut(&File) -> Result<(), std::io::Error>) -> Result<(), RunError> {
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            visit(&path, job)?;
-        } else if let Ok(file) = File::open(&path) {
-            job(&file)?;
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
 
     #[test]
@@ -140,19 +83,5 @@ mod tests {
         assert!(throttle.burst_bytes(u64::MAX) < 2_200_000_000);
         assert_eq!(throttle.burst_bytes(1 << 30), 1 << 30);
         assert_eq!(Throttle::new(0, 0).burst_bytes(1 << 30), 16 << 20);
-    }
-
-    #[test]
-    fn drop_cache_evicts_files() {
-        let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-        let path = dir.path().join("data");
-        let file = File::create(&path).unwrap();
-        (&file).write_all(&vec![1; 1 << 20]).unwrap();
-        file.sync_all().unwrap();
-        assert_eq!(cached_bytes(&File::open(&path).unwrap(), 1 << 20).unwrap(), 1 << 20);
-        // Pages of an in-memory file system cannot be evicted.
-        if mount::Mount::of(dir.path()).is_some_and(|mount| mount.kind != "tmpfs") {
-            assert!(drop_cache(dir.path()).unwrap() < 50.0);
-        }
     }
 }

@@ -47,8 +47,6 @@ use crate::{host, plan};
 use walrus_worker::protocol::{Drained, Event, Job, Load, Spec};
 use walrus_worker::verify::{AckedSet, Verification};
 
-/// A cold read fails if more than this percentage of its files is still in the page cache.
-const CACHED_PCT_MAX: f64 = 5.0;
 /// Passes of a warm read, in which one pass may take only a quarter of a second.
 pub const WARM_PASSES: u32 = 5;
 /// Readers per core that verify nearly empty partitions. Each spends most of its time waiting for the broker.
@@ -362,9 +360,10 @@ impl Run<'_> {
 
     /// Evicts the system's files from the page cache.
     fn evict(&self, row: &mut SummaryRow) -> Result<(), RunError> {
-        let left_pct = host::drop_cache(&self.setup.data_dir)?;
+        host::quiesce()?;
+        let left_pct = host::page_cache::evict(&self.setup.data_dir)?;
         row.add_flag(&format!("cached_pct={left_pct:.1}"));
-        if left_pct > CACHED_PCT_MAX {
+        if left_pct > host::page_cache::CACHED_PCT_MAX {
             return Err(RunError::System(format!("{left_pct:.0} % of the files stayed in the page cache")));
         }
         Ok(())
