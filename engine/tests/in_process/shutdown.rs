@@ -1,5 +1,5 @@
-//! A node that stops gracefully leaves no forwarded write with an unknown outcome. The sender could not retry such a
-//! write, so its client would get an error during a rolling restart.
+//! A node that stops gracefully leaves no forwarded request with an unknown outcome. The sender could not retry such a
+//! request, so its client would get an error during a rolling restart.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,12 +9,14 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 use walrus_broker::forward::ForwardError;
+use walrus_broker::forward::messages::BrokerRequest;
+use walrus_broker::{BrokerResponse, Origin, RequestContext};
 use walrus_common::platform::Platform;
 use walrus_common::types::{NodeId, TopicSettings};
 use walrus_config::Config;
 use walrus_engine::node::Node;
 use walrus_metadata::state::Command;
-use walrus_partitions::partition::Route;
+use walrus_partitions::partition::{AppendState, Route};
 use walrus_partitions::rollover;
 use walrus_store::disk::faulty::FaultDisk;
 
@@ -55,6 +57,22 @@ fn a_write_that_waits_for_newer_metadata_can_be_retried() {
         assert!(timeout(WATCH, &mut write).await.is_err(), "the write must wait");
         leaver.context().shutdown.stop_all();
         assert_eq!(write.await.err(), Some(ForwardError::NotSent));
+    });
+}
+
+/// This happens if the handover has failed. `Next` moves a cursor, so it cannot be retried blindly either.
+#[test]
+fn a_read_that_waits_for_a_leader_can_be_retried() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let node = Running::start(1, dir.path(), &[]);
+    node.client().register("t", TopicSettings::default()).expect("is registered");
+    node.log().partitions().get("t").expect("exists").set_append_state(AppendState::RollingOver);
+    let context = RequestContext { origin: Origin::Node, reply_bytes_max: 1, leader_deadline: None, zero_copy: false };
+    node.runtime.block_on(async {
+        let mut read = pin!(node.broker().handle(BrokerRequest::Next { topic: "t", group: "g" }, context));
+        assert!(timeout(WATCH, &mut read).await.is_err(), "the read must wait");
+        node.context().shutdown.stop();
+        assert!(matches!(read.await, Ok(BrokerResponse::NotLeader)));
     });
 }
 

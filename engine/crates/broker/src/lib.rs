@@ -305,6 +305,10 @@ impl Broker {
                     Err(CursorError::NotHere) => {}
                 },
                 (Route::Deleted, _) => return Err(BrokerError::unknown_topic(name)),
+                // If this node exited during the wait, the sender could not tell whether a cursor has moved.
+                (Route::Wait, Origin::Node) if self.context.shutdown.is_stopping() => {
+                    return Ok(BrokerResponse::NotLeader);
+                }
                 (Route::Wait, _) => {}
                 (Route::Node(node_id), Origin::Client) => {
                     match self.forward_to_leader(request, &partition, node_id, context.reply_bytes_max, wait).await? {
