@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::runtime::Runtime;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use walrus_broker::forward::ForwardError;
 use walrus_broker::forward::messages::BrokerRequest;
 use walrus_broker::{BrokerResponse, Origin, RequestContext};
@@ -108,4 +108,22 @@ fn a_write_to_a_segment_that_is_already_rolling_over_is_acknowledged() {
     });
     write.join().expect("no panic").expect("is acknowledged");
     assert_eq!(partition.route(), Route::Node(NodeId(1)));
+}
+
+#[test]
+fn the_handover_waits_only_for_its_own_rollovers_of_topics_that_still_exist() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let node = Running::start(1, dir.path(), &[]);
+    for (topic, since) in [("recovered-elsewhere", None), ("own", Some(Instant::now()))] {
+        node.client().register(topic, TopicSettings::default()).expect("is registered");
+        node.log().partitions().get(topic).expect("exists").change(|chain| {
+            (chain.writing, chain.rollover_since) = (AppendState::RollingOver, since);
+        });
+    }
+    node.runtime.block_on(async {
+        let mut handover = pin!(rollover::hand_over_all(node.log()));
+        assert!(timeout(WATCH, &mut handover).await.is_err(), "the handover must wait");
+        node.client().delete("own").expect("is deleted");
+        timeout(Duration::from_secs(5), handover).await.expect("the wait ends");
+    });
 }
