@@ -91,13 +91,15 @@ fn the_leader_names_a_live_follower_in_the_rack_and_alone_rejects_offsets() {
     let follower = cluster.other_than(&[leader, cluster.raft_leader()]);
     let rack = rack_of(follower);
     let served = (0, None, vec![0]);
-    let mut redirected = eventually("the follower is named", || {
-        let mut consumer = Consumer::new(&cluster, leader, &rack);
-        (consumer.fetch(0, 0) == (0, Some(follower), vec![])).then_some(consumer)
+    let sent_by_leader = || fetched_bytes(&cluster, leader, "client", "other");
+    // The leader serves each attempt itself until the follower is in sync.
+    let (mut redirected, sent_before) = eventually("the follower is named", || {
+        let (mut consumer, sent_before) = (Consumer::new(&cluster, leader, &rack), sent_by_leader());
+        (consumer.fetch(0, 0) == (0, Some(follower), vec![])).then_some((consumer, sent_before))
     });
-    assert_eq!(fetched_bytes(&cluster, leader, "client", "other"), 0);
+    assert_eq!(sent_by_leader(), sent_before);
     assert_eq!(redirected.fetch(0, 0), served, "a consumer that comes back without progress is served");
-    assert!(fetched_bytes(&cluster, leader, "client", "other") > 0);
+    assert!(sent_by_leader() > sent_before);
     assert_eq!(redirected.fetch(1, 60_000), (0, Some(follower), vec![]), "a redirect does not wait for records");
     assert_eq!(redirected.fetch(2, 0).0, OFFSET_OUT_OF_RANGE);
 
