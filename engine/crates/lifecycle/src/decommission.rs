@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
+use walrus_common::platform::exec;
 use walrus_common::types::NodeId;
 use walrus_context::jobs::{BoxFuture, Job, JobError, JobResult, Outcome, Pace};
 use walrus_metadata::state::segment_spec::segment_spec;
@@ -38,6 +39,8 @@ struct Departure {
     count: u64,
     from: Vec<Replica>,
     to: Vec<Replica>,
+    /// True if the repair job has found the local replica complete.
+    is_verified: bool,
 }
 
 /// The job that removes departing nodes from replica sets.
@@ -91,6 +94,9 @@ async fn check(
     if to.iter().any(|replica| short.lock().contains(&replica.node_id)) {
         return None;
     }
+    if !departure.is_verified && !is_complete_here(log, spec).await {
+        return None;
+    }
     let Some(node_id) = first_that_lacks(log, spec, count, to).await else { return Some(departure) };
     short.lock().insert(node_id);
     None
@@ -131,8 +137,20 @@ fn departure(
     let asks = to.iter().map(|replica| replica.node_id).min() == Some(me);
     let config = &state.topic_of(partition).config;
     let spec = segment_spec(partition.id, config, info);
-    let due = to.len() >= state.target_replicas(config) && asks && repairs.is_verified(spec.uid);
-    due.then(|| Departure { spec, count, from: info.replicas.clone(), to })
+    let is_verified = repairs.is_verified(spec.uid);
+    // Do not wait for the repair job to verify an output of compaction. Frequent passes could replace the file between
+    // that job's round and this one every time, and the node would never leave.
+    let is_synced_output = info.rewrite != 0 && !info.incomplete.contains(&me);
+    let due = to.len() >= state.target_replicas(config) && asks && (is_verified || is_synced_output);
+    due.then(|| Departure { spec, count, from: info.replicas.clone(), to, is_verified })
+}
+
+/// Returns true if the local replica has all records, and does not wait for its final fsync.
+async fn is_complete_here(log: &Log, spec: SegmentSpec) -> bool {
+    let partition = log.partitions().by_id(spec.uid.partition_id);
+    let Some(segment) = partition.and_then(|partition| partition.segment(spec.uid)) else { return false };
+    let is_complete = move || !segment.is_being_finished() && matches!(segment.is_complete(), Ok(true));
+    exec::spawn_blocking(is_complete).await.unwrap_or(false)
 }
 
 /// Returns the first of `nodes` that fails to confirm that it holds the segment's last record.

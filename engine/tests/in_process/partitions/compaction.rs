@@ -10,6 +10,7 @@ use tempfile::{TempDir, tempdir};
 use walrus_common::records::{RecordFormat, kafka, put_record};
 use walrus_common::types::{Durability, NodeId, Offset, SegmentUid, TopicSettings};
 use walrus_context::error::{BrokerError, ErrorKind};
+use walrus_context::jobs::JobKind;
 use walrus_metadata::state::{Command, Outcome, PartitionInfo, SegmentInfo};
 use walrus_partitions::claim::{Pin, incarnation};
 use walrus_partitions::compaction::output::Output;
@@ -156,6 +157,23 @@ fn outputs_replace_their_inputs_and_survive_a_crash_that_abandons_the_next() {
     cluster.restart(1);
     cluster.wait_tidy();
     cluster.expect_new_below(30);
+}
+
+/// If passes are frequent, the repair job never gets to verify an output before it is replaced.
+#[test]
+fn a_node_leaves_an_output_that_the_repair_job_has_not_verified() {
+    let cluster = Cluster::start(3, 3);
+    cluster.wait_tidy();
+    cluster.nodes.iter().for_each(|node| node.context().jobs.inject_fault(JobKind::Repair, true));
+    let node = &cluster.nodes[0];
+    let mut claim = claim(node);
+    eventually("all is durable", || node.runtime.block_on(claim.confirmed_end(Offset(END))).0 == END);
+    replace(node, &mut claim, 0..END, 3).expect("is swapped in");
+    node.runtime.block_on(node.broker().decommission(NodeId(3), false)).expect("is accepted");
+    eventually("the node has left the output", || {
+        info(node).segments.by_number(1).expect("exists").replicas.len() == 2
+    });
+    assert_eq!(read_all(node), [true; END as usize]);
 }
 
 #[test]
