@@ -145,7 +145,7 @@ fn departure(
     due.then(|| Departure { spec, count, from: info.replicas.clone(), to, is_verified })
 }
 
-/// Returns true if the local replica has all records, and does not wait for its final fsync.
+/// Returns true if the local replica has all records and its final fsync is not pending.
 async fn is_complete_here(log: &Log, spec: SegmentSpec) -> bool {
     let partition = log.partitions().by_id(spec.uid.partition_id);
     let Some(segment) = partition.and_then(|partition| partition.segment(spec.uid)) else { return false };

@@ -195,7 +195,7 @@ impl Acceptor {
             io::Error::new(io::ErrorKind::InvalidInput, text)
         };
         let share = is_data.then(|| self.shares.take(from.ip()).ok_or_else(too_many)).transpose()?;
-        // The same holds if the listener is closed.
+        // A stopping node has closed the listener, and also refuses the connection before the reply.
         let permit = if is_data { Some(self.data.reserve().await.map_err(io::Error::other)?) } else { None };
         handshake::answer(&mut stream, &reply).await?;
         if reply.verdict != Verdict::Welcome {
