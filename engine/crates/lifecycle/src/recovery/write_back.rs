@@ -16,6 +16,16 @@ use super::{Recovery, bytes_of, closing, holders};
 /// Number of bytes per request.
 const TRANSFER_BYTES: usize = 1 << 20;
 
+/// Why a transfer has failed.
+#[derive(Debug, thiserror::Error)]
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+pub(super) enum TransferError {
+    #[error("node {0} did not respond: {1}")]
+    NoResponse(NodeId, std::io::Error),
+    #[error("{0}")]
+    Failed(String),
+}
+
 /// Brings a write quorum up to `end` and returns the seal. Prefers the segment's own replicas and falls back to other
 /// nodes. Returns `None` if too many transfers failed.
 pub(super) async fn restore_quorum(
@@ -24,30 +34,51 @@ pub(super) async fn restore_quorum(
     answers: &[Option<FenceResult>],
     end: End,
 ) -> Option<Closing> {
-    let mut holders = holders(recovery, answers, end);
-    for (target, from) in targets(log, recovery, answers, end) {
-        if holders.len() >= recovery.write_quorum {
+    let attempt = |source, target, from| async move {
+        transfer(log, recovery, source, target, from, end.count).await.inspect_err(|error| {
+            tracing::warn!(
+                partition = %log.partitions().name_of(recovery.spec.uid), segment = %recovery.spec.uid,
+                %source, %target, %error,
+                "failed to write records back"
+            );
+        })
+    };
+    let (holders, targets) = (holders(recovery, answers, end), targets(log, recovery, answers, end));
+    let holders = add_holders(holders, targets, recovery.write_quorum, attempt).await?;
+    Some(closing(recovery, end, bytes_of(answers, end), holders))
+}
+
+/// Calls `transfer(source, target, from)` until there are `write_quorum` holders, and returns them.
+///
+/// A node that does not respond is not tried again. Otherwise a half-broken leader would cost one timeout per node of
+/// the cluster before the recovery could [go on without it](super::sources). A source that responds with an error stays
+/// in use, because the next target may not need its corrupt records.
+async fn add_holders<F: Future<Output = Result<Replica, TransferError>>>(
+    mut holders: Vec<Replica>,
+    targets: Vec<(NodeId, u64)>,
+    write_quorum: usize,
+    mut transfer: impl FnMut(NodeId, NodeId, u64) -> F,
+) -> Option<Vec<Replica>> {
+    let mut unresponsive = Vec::new();
+    for (target, from) in targets {
+        if holders.len() >= write_quorum {
             break;
         }
-        // Try each source, because one may be corrupt.
-        for source in holders.clone() {
-            match transfer(log, recovery, source.node_id, target, from, end.count).await {
+        for Replica { node_id: source, .. } in holders.clone() {
+            if unresponsive.contains(&source) || unresponsive.contains(&target) {
+                continue;
+            }
+            match transfer(source, target, from).await {
                 Ok(replica) => {
                     holders.push(replica);
                     break;
                 }
-                Err(error) => {
-                    tracing::warn!(
-                        partition = %log.partitions().name_of(recovery.spec.uid), segment = %recovery.spec.uid,
-                        node = %target, %error,
-                        "failed to write records back"
-                    );
-                }
+                Err(TransferError::NoResponse(node_id, _)) => unresponsive.push(node_id),
+                Err(TransferError::Failed(_)) => {}
             }
         }
     }
-    let enough = holders.len() >= recovery.write_quorum;
-    enough.then(|| closing(recovery, end, bytes_of(answers, end), holders))
+    (holders.len() >= write_quorum).then_some(holders)
 }
 
 /// Returns the candidate targets in order of preference, each with the first index that it lacks.
@@ -77,19 +108,21 @@ pub(super) async fn transfer(
     target: NodeId,
     mut from: u64,
     count: u64,
-) -> std::io::Result<Replica> {
+) -> Result<Replica, TransferError> {
     let spec = recovery.spec.into();
-    let failed = |what: &str| std::io::Error::other(what.to_owned());
+    let failed = |what: &str| TransferError::Failed(what.to_owned());
+    let ask = |node_id, request, batches: Bytes| async move {
+        call(log, node_id, request, &batches).await.map_err(|error| TransferError::NoResponse(node_id, error))
+    };
     loop {
         let read = ReplicaRequest::Read { spec, from, max_bytes: TRANSFER_BYTES };
-        let (ReplicaResponse::Batches { end_index, .. }, batches) = call(log, source, read, &Bytes::new()).await?
-        else {
+        let (ReplicaResponse::Batches { end_index, .. }, batches) = ask(source, read, Bytes::new()).await? else {
             return Err(failed("failed to read from the source replica"));
         };
         if end_index <= from {
             return Err(failed("the source replica has lost records since it was fenced"));
         }
-        let (reply, _) = call(log, target, ReplicaRequest::WriteBatches { spec }, &batches).await?;
+        let (reply, _) = ask(target, ReplicaRequest::WriteBatches { spec }, batches).await?;
         match reply {
             ReplicaResponse::Stored { stored, disk_id, .. } if stored >= count => {
                 return Ok(Replica { node_id: target, disk_id });
@@ -99,5 +132,42 @@ pub(super) async fn transfer(
             ReplicaResponse::Failed { reason } => return Err(failed(&reason)),
             _ => return Err(failed("the target replica did not store the records")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Adds one of the nodes 3 to 5 to `holders`. Returns whether that worked, and each (source, target) that was tried.
+    fn add_one(holders: &[u64], fault: impl Fn(u64, u64) -> Option<TransferError>) -> (bool, Vec<(u64, u64)>) {
+        let replica = |id: &u64| Replica { node_id: NodeId(*id), disk_id: String::new() };
+        let mut tried = Vec::new();
+        let transfer = |NodeId(source), NodeId(target), _| {
+            tried.push((source, target));
+            std::future::ready(fault(source, target).map_or(Ok(replica(&target)), Err))
+        };
+        let targets = (3..=5).map(|id| (NodeId(id), 0)).collect();
+        let added = add_holders(holders.iter().map(replica).collect(), targets, holders.len() + 1, transfer);
+        (added.now_or_never().expect("nothing waits").is_some(), tried)
+    }
+
+    #[test]
+    fn a_node_that_does_not_respond_costs_one_timeout() {
+        let silent = |id| {
+            let timeout = move || TransferError::NoResponse(NodeId(id), std::io::ErrorKind::TimedOut.into());
+            move |source, target| [source, target].contains(&id).then(timeout)
+        };
+        assert_eq!(add_one(&[1], silent(1)), (false, vec![(1, 3)]));
+        assert_eq!(add_one(&[1, 2], silent(1)), (true, vec![(1, 3), (2, 3)]));
+        assert_eq!(add_one(&[1, 2], silent(3)), (true, vec![(1, 3), (1, 4)]));
+    }
+
+    #[test]
+    fn a_source_that_responds_with_an_error_is_tried_for_the_next_target() {
+        let corrupt = |_, target| (target == 3).then(|| TransferError::Failed("corrupt".to_owned()));
+        assert_eq!(add_one(&[1], corrupt), (true, vec![(1, 3), (1, 4)]));
     }
 }
