@@ -92,6 +92,11 @@ impl<E: Environment> Route<E> {
             }
             self.is_routed = true;
         }
+        self.node()
+    }
+
+    /// Returns the id of the node in use.
+    pub(crate) fn node(&self) -> Option<u64> {
         self.connection.as_ref().map(|(node, _)| *node)
     }
 

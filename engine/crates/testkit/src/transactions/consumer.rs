@@ -1,5 +1,6 @@
 //! Reads committed records in both protocols, and the offsets of groups.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
@@ -75,8 +76,9 @@ impl<'a, E: Environment> Consumer<'a, E> {
         let last_stable_offset = u64::try_from(fetched.last_stable_offset).expect("the leader knows the offset");
         let high_watermark = fetched.high_watermark as u64;
         let (records, next) = records::committed(fetched, from);
-        let last = Some(last_stable_offset);
-        self.record(Read { records, last_stable_offset: last, ..self.read(Protocol::Kafka, sent_at, from, next) });
+        let node = self.leader.node().expect("a successful request keeps its connection");
+        let read = self.read(node, Protocol::Kafka, sent_at, from..next);
+        self.record(Read { records, last_stable_offset: Some(last_stable_offset), ..read });
         Some(Position { next, last_stable_offset, high_watermark })
     }
 
@@ -115,7 +117,7 @@ impl<'a, E: Environment> Consumer<'a, E> {
     }
 
     /// Sends one `FETCH`, and returns the next offset.
-    async fn fetch_text(&self, stream: &mut E::Stream, from: u64, max_records: u64) -> Option<u64> {
+    async fn fetch_text(&self, node: u64, stream: &mut E::Stream, from: u64, max_records: u64) -> Option<u64> {
         let from = from.max(self.start);
         let (topic, environment) = (self.clients.partitions[self.partition].as_str(), &self.clients.environment);
         let (mut frame, sent_at) = (Vec::new(), environment.now());
@@ -127,14 +129,23 @@ impl<'a, E: Environment> Consumer<'a, E> {
         let values = fetched.with_offsets().filter(|(_, value)| !value.is_empty());
         let records = values.map(|(offset, value)| (offset, records::write_of_value(value))).collect();
         let (next, last_stable_offset) = (fetched.next_offset, (fetched.next_offset == from).then_some(from));
-        self.record(Read { records, last_stable_offset, ..self.read(Protocol::Text, sent_at, from, next) });
+        self.record(Read { records, last_stable_offset, ..self.read(node, Protocol::Text, sent_at, from..next) });
         Some(next)
     }
 
     /// Returns a read without records that completes now.
-    fn read(&self, protocol: Protocol, sent_at: Nanos, from: u64, next: u64) -> Read {
-        let (partition, completed_at, offsets) = (self.partition, self.clients.environment.now(), from..next);
-        Read { partition, protocol, sent_at, completed_at, offsets, records: Vec::new(), last_stable_offset: None }
+    fn read(&self, node: u64, protocol: Protocol, sent_at: Nanos, offsets: Range<u64>) -> Read {
+        let (partition, completed_at) = (self.partition, self.clients.environment.now());
+        Read {
+            partition,
+            node,
+            protocol,
+            sent_at,
+            completed_at,
+            offsets,
+            records: Vec::new(),
+            last_stable_offset: None,
+        }
     }
 
     fn record(&self, read: Read) {
@@ -162,7 +173,7 @@ impl<'a, E: Environment> Consumer<'a, E> {
         let mut from = 0;
         loop {
             if let Ok(mut stream) = self.clients.environment.connect(node).await {
-                while let Some(next) = self.fetch_text(&mut stream, from, 10_000).await {
+                while let Some(next) = self.fetch_text(node, &mut stream, from, 10_000).await {
                     if next == from {
                         return;
                     }
@@ -185,11 +196,11 @@ pub(super) async fn follow<E: Environment>(clients: &Clients<E>, partition: usiz
             if text.is_none() || environment.one_in(8) {
                 text = environment.connect_to_any().await;
             }
-            let Some((_, stream)) = &mut text else {
+            let Some((node, stream)) = &mut text else {
                 environment.pause(5, 30).await;
                 continue;
             };
-            let next = consumer.fetch_text(stream, from, environment.one_of(&[2, 100])).await;
+            let next = consumer.fetch_text(*node, stream, from, environment.one_of(&[2, 100])).await;
             text = text.filter(|_| next.is_some());
             next
         } else {

@@ -76,6 +76,8 @@ pub enum Protocol {
 #[derive(Debug, Clone)]
 pub struct Read {
     pub partition: usize,
+    /// The id of the node that has answered, or 0 for a share group's delivery.
+    pub node: u64,
     pub protocol: Protocol,
     pub sent_at: Nanos,
     pub completed_at: Nanos,

@@ -25,7 +25,7 @@ pub(super) async fn roam<E: Environment>(clients: &Clients<E>) {
     let environment = &clients.environment;
     while !environment.is_stopped() {
         environment.pause(5, 30).await;
-        let Some((node, mut stream)) = environment.connect_to_any().await else { continue };
+        let Some((mut node, mut stream)) = environment.connect_to_any().await else { continue };
         let rack = rack_of(if environment.one_in(3) { environment.one_of(&environment.nodes()) } else { node });
         let partition = environment.below(clients.partitions.len() as u64) as usize;
         let mut from = environment.below(clients.history().acked_end(partition) + 1);
@@ -49,7 +49,7 @@ pub(super) async fn roam<E: Environment>(clients: &Clients<E>) {
             if let Ok(follower) = u64::try_from(fetched.preferred_read_replica.0) {
                 assert_eq!(rack_of(follower), rack, "the preferred replica is in the consumer's rack");
                 let Ok(connected) = environment.connect(follower).await else { break };
-                stream = connected;
+                (node, stream) = (follower, connected);
                 continue;
             }
             let (records, next) = records::committed(fetched, from);
@@ -57,6 +57,7 @@ pub(super) async fn roam<E: Environment>(clients: &Clients<E>) {
             // A follower's last stable offset may trail one that the leader has reported, so it is not recorded.
             clients.history().reads.push(Read {
                 partition,
+                node,
                 protocol: Protocol::Kafka,
                 sent_at,
                 completed_at,

@@ -144,6 +144,7 @@ fn passed(history: &History, log: &transactions::History) -> BTreeSet<Place> {
 fn check_contents(history: &History, log: &transactions::History) -> Vec<super::transactions::Violation> {
     let read = |Place { partition, offset }, write, completed_at| Read {
         partition,
+        node: 0,
         protocol: Protocol::Share,
         sent_at: 0,
         completed_at,

@@ -22,6 +22,7 @@ impl Case {
     fn new() -> Self {
         let read = Read {
             partition: 0,
+            node: 1,
             protocol: Protocol::Kafka,
             sent_at: END + 1,
             completed_at: END + 2,

@@ -266,8 +266,8 @@ impl Checker<'_> {
         if let Some((&offset, _)) = due.range(state.high_watermark..).next() {
             self.report(Violation::BeyondTheEnd { partition, offset });
         }
-        // For each tombstone that is gone: the first read that lacked it.
-        let mut expired = BTreeMap::<u64, &Read>::new();
+        // By offset of a tombstone that is gone, and by node: the first read that lacked it.
+        let mut expired = BTreeMap::<(u64, u64), &Read>::new();
         for &read in reads.iter().filter(|read| !read.offsets.is_empty()) {
             let is_absent = |offset: u64| read.records.binary_search_by_key(&offset, |(at, _)| *at).is_err();
             for (&offset, &write) in due.range(read.offsets.clone()).filter(|(offset, _)| is_absent(**offset)) {
@@ -276,7 +276,7 @@ impl Checker<'_> {
                     continue;
                 }
                 if write.is_tombstone && state.is_compacted {
-                    expired.entry(offset).or_insert(read);
+                    expired.entry((offset, read.node)).or_insert(read);
                 } else if !(state.is_compacted && self.may_be_superseded(read, offset, stored)) {
                     self.report(Violation::Missing { partition, offset, transaction: write.transaction, protocol });
                 }
@@ -314,13 +314,18 @@ impl Checker<'_> {
             || unacknowledged.any(|(index, write)| may_vanish(write) && counts(index))
     }
 
-    /// Only Kafka reads count, because they come from the leader. Another node may not know of the last pass yet.
-    fn check_deleted_keys(&mut self, reads: &[&Read], stored: &Stored, expired: &BTreeMap<u64, &Read>) {
+    /// Checks that once a node has dropped a tombstone, neither it nor the leader returns a value that it deleted.
+    ///
+    /// A follower that has not applied the last pass yet correctly returns both the value and its tombstone. Text reads
+    /// do not count, because any node may have served them.
+    fn check_deleted_keys(&mut self, reads: &[&Read], stored: &Stored, expired: &BTreeMap<(u64, u64), &Read>) {
         let history = self.history;
-        for (&tombstone, &lacking) in expired {
+        for (&(tombstone, node), &lacking) in expired {
             let (partition, key) = (lacking.partition, history.writes[stored[&tombstone]].key);
             let later = reads.iter().filter(|read| {
+                // Only a read that must come from the leader records the last stable offset.
                 read.protocol == Protocol::Kafka
+                    && (read.node == node || read.last_stable_offset.is_some())
                     && (read.sent_at > lacking.completed_at || std::ptr::eq(**read, lacking))
             });
             let mut earlier = later.flat_map(|read| read.records.iter().take_while(|(at, _)| *at < tombstone));

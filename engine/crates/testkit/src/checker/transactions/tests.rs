@@ -57,6 +57,7 @@ impl History {
         let (protocol, completed_at, last_stable_offset) = (Protocol::Kafka, sent_at + 1, Some(END));
         self.reads.push(Read {
             partition,
+            node: 1,
             protocol,
             sent_at,
             completed_at,
@@ -233,6 +234,21 @@ fn a_deleted_key_never_returns() {
     assert_eq!(check(&history), []);
     history.read(0, &[1]).offsets = 0..2;
     assert_eq!(check(&history), [Violation::Resurrected { partition: 0, offset: 1, tombstone: 2 }]);
+}
+
+#[test]
+fn only_a_follower_that_still_has_the_tombstone_may_return_a_deleted_value() {
+    let check_other_node = |is_leader: bool, offsets: &[u64]| {
+        let mut history = history(true);
+        history.write(End::Plain, &[(0, 1)]).delete(End::Committed, 2).read(0, &[]);
+        let read = history.read(0, offsets);
+        (read.node, read.last_stable_offset) = (2, is_leader.then_some(END));
+        check(&history)
+    };
+    let resurrected = [Violation::Resurrected { partition: 0, offset: 1, tombstone: 2 }];
+    assert_eq!(check_other_node(false, &[1, 2]), []);
+    assert_eq!(check_other_node(false, &[1]), resurrected);
+    assert_eq!(check_other_node(true, &[1, 2]), resurrected);
 }
 
 #[test]
