@@ -17,6 +17,7 @@ use walrus_partitions::compaction::output::Output;
 use walrus_partitions::compaction::swap::Claim;
 use walrus_partitions::rpc::call;
 use walrus_partitions::rpc::messages::{Limits, ReplicaRequest, ReplicaResponse};
+use walrus_testkit::process::segment_files;
 
 use crate::nodes::{RECORDS, Running, eventually};
 
@@ -174,6 +175,33 @@ fn a_node_leaves_an_output_that_the_repair_job_has_not_verified() {
         info(node).segments.by_number(1).expect("exists").replicas.len() == 2
     });
     assert_eq!(read_all(node), [true; END as usize]);
+}
+
+#[test]
+fn a_node_stays_in_an_output_while_the_deciding_replica_is_incomplete() {
+    let cluster = Cluster::start(3, 3);
+    cluster.wait_tidy();
+    cluster.nodes.iter().for_each(|node| node.context().jobs.inject_fault(JobKind::Repair, true));
+    // Of the remaining replicas, the one with the lowest id decides.
+    let node = &cluster.nodes[0];
+    let replicas_of = |number| info(node).segments.by_number(number).expect("exists").replicas.len();
+    let mut claim = claim(node);
+    eventually("all is durable", || node.runtime.block_on(claim.confirmed_end(Offset(END))).0 == END);
+    replace(node, &mut claim, 0..RECORDS, LARGE).expect("is swapped in");
+    replace(node, &mut claim, RECORDS..END, 3).expect("is swapped in");
+
+    let partition = node.log().partitions().get("t").expect("is there");
+    let first = partition.segment(info(node).segments[0].uid(partition.id)).expect("is here");
+    eventually("the footer is written", || !first.is_being_finished());
+    let files = segment_files(cluster.dir(node).path());
+    let largest = files.iter().max_by_key(|path| path.metadata().map_or(0, |it| it.len())).expect("a file");
+    std::fs::File::options().write(true).open(largest).and_then(|file| file.set_len(LARGE as u64)).expect("is cut");
+    assert!(!first.is_complete().expect("is inspected"));
+
+    node.runtime.block_on(node.broker().decommission(NodeId(3), false)).expect("is accepted");
+    // A round checks both outputs, and then proposes their changes in order.
+    eventually("the node has left the intact output", || replicas_of(2) == 2);
+    assert_eq!(replicas_of(1), 3);
 }
 
 #[test]
