@@ -234,16 +234,15 @@ fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: 
     let at = SegmentAt { uid: SegmentUid { partition_id: partition.id, number: last.number }, epoch: last.epoch };
     let mine = last.leader == me && last.leader_incarnation == incarnation_id;
     match last.phase {
+        Phase::Open if mine && is_led(partition, last.number) => load_open_transactions(log, partition),
         Phase::Open if mine => {
-            if !is_led(partition, last.number) {
-                // Make writers wait until the segment is open, instead of redirecting them to the previous leader.
-                // Otherwise one of a producer's pipelined batches could be rejected and the next one accepted, and
-                // librdkafka would then consider both stored.
-                if matches!(partition.chain().writing, AppendState::Elsewhere(_)) {
-                    set_writing(partition, AppendState::RollingOver);
-                }
-                work.openings.push(prepare(log, owned, partition, info));
+            // Make writers wait until the segment is open, instead of redirecting them to the previous leader.
+            // Otherwise one of a producer's pipelined batches could be rejected and the next one accepted, and
+            // librdkafka would then consider both stored.
+            if matches!(partition.chain().writing, AppendState::Elsewhere(_)) {
+                set_writing(partition, AppendState::RollingOver);
             }
+            work.openings.push(prepare(log, owned, partition, info));
         }
         Phase::Open if last.leader == me => {
             work.left_open.push(at);
@@ -269,6 +268,15 @@ fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: 
         }
         // The last segment of a chain is never sealed.
         Phase::Sealed { .. } => {}
+    }
+}
+
+/// Starts to load the open transactions, if a rollover or a deletion has outdated them. A rollover advances
+/// `stable_before` only if they are loaded, and a leader that serves no transactional request would never load them.
+fn load_open_transactions(log: &Arc<Log>, partition: &Arc<Partition>) {
+    if try_last_stable_offset(partition).is_none() {
+        let (log, partition) = (Arc::clone(log), Arc::clone(partition));
+        tokio::spawn(async move { last_stable_offset(&log, &partition).await });
     }
 }
 
@@ -391,12 +399,7 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
         // The settings may have changed since the metadata opened the segment.
         reconfigure::roll_over_if_outdated(log, &partition, &partition.config(), info.last());
         retention::rolled_over(log, &partition);
-        if info.transactions.is_some() && try_last_stable_offset(&partition).is_none() {
-            // Load the open transactions now. A rollover advances `stable_before` only if they are loaded, and a leader
-            // that serves no transactional request would otherwise never load them.
-            let (log, partition) = (Arc::clone(log), Arc::clone(&partition));
-            tokio::spawn(async move { last_stable_offset(&log, &partition).await });
-        }
+        load_open_transactions(log, &partition);
         if log.context().shutdown.is_leaving() {
             // The Raft leader chose this node without knowing that it is shutting down.
             rollover::start(log, &partition, &segment, None);

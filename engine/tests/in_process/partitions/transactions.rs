@@ -10,7 +10,7 @@ use walrus_common::types::Offset;
 use walrus_context::error::ErrorKind;
 use walrus_metadata::state::Command;
 use walrus_partitions::append::transactional::{TransactionBlocked, Verified};
-use walrus_partitions::append::{BatchOptions, Blocked, NotReady};
+use walrus_partitions::append::{BatchOptions, Blocked, NotReady, Payload};
 use walrus_partitions::partition::Partition;
 use walrus_partitions::partition::transactions::{TransactionNumber, try_last_stable_offset};
 use walrus_partitions::read::last_stable::{last_stable_offset, outcomes};
@@ -68,10 +68,7 @@ impl Cluster {
     /// Appends the producer's next batch, and returns its offset once it is committed.
     fn try_write(&mut self, producer: Producer, verified: Option<Verified>) -> Result<u64, TransactionBlocked> {
         let sequence = *self.sequences.entry(producer).or_default();
-        let mut bytes = frames::idempotent_batch(&["x"], (producer.id, producer.epoch, sequence)).to_vec();
-        bytes[22] |= 16;
-        let crc = Crc::of(&bytes[21..]);
-        bytes[17..21].copy_from_slice(&crc.to_be_bytes());
+        let bytes = transactional_batch(producer, sequence);
         let (node, partition) = self.leader();
         let offset = node.runtime.block_on(async {
             let batch = RecordBatch::parse(&bytes).expect("a valid batch");
@@ -132,6 +129,14 @@ impl Cluster {
             assert_eq!(batches.iter().filter(is_aborted).map(|(_, offset)| *offset).collect::<Vec<_>>(), aborted);
         }
     }
+}
+
+fn transactional_batch(producer: Producer, sequence: i32) -> Vec<u8> {
+    let mut bytes = frames::idempotent_batch(&["x"], (producer.id, producer.epoch, sequence)).to_vec();
+    bytes[22] |= 16;
+    let crc = Crc::of(&bytes[21..]);
+    bytes[17..21].copy_from_slice(&crc.to_be_bytes());
+    bytes
 }
 
 fn is_invalid_state(result: &Result<u64, TransactionBlocked>) -> bool {
@@ -271,6 +276,49 @@ fn deleting_records_moves_the_last_stable_offset_and_wakes_consumers() {
     assert_eq!(cluster.ends(), (2, 3));
     cluster.end(P, 1, Decision::Abort);
     cluster.expect_aborted(&batches[2..], &[2]);
+}
+
+/// A node that loads the indexes after the deletion cannot see the transaction, and all nodes must agree.
+#[test]
+fn an_open_transaction_holds_nothing_back_once_its_segments_are_deleted() {
+    let mut cluster = Cluster::start(1, "");
+    cluster.write(P, 1);
+    cluster.roll_over();
+    cluster.write(Q, 1);
+    cluster.end(Q, 1, Decision::Commit);
+    cluster.roll_over();
+    assert_eq!(cluster.ends(), (0, 3));
+    let (node, partition) = cluster.leader();
+    node.runtime.block_on(topics::delete_records(node.broker(), "t", Some(Offset(1)))).expect("is deleted");
+    eventually("the leader reloads without a reader", || try_last_stable_offset(&partition) == Some(Offset(3)));
+
+    let batch = (P, cluster.write(P, 1));
+    assert_eq!(cluster.ends(), (3, 4));
+    cluster.end(P, 1, Decision::Abort);
+    cluster.expect_aborted(&[batch], &[3]);
+}
+
+/// The marker of the open transaction may be stored at the next leader.
+#[test]
+fn a_leader_without_a_lease_does_not_judge_by_its_open_transactions() {
+    let mut cluster = Cluster::start(1, "");
+    cluster.write(P, 1);
+    let (verified, (node, partition)) = (cluster.verify(2), cluster.leader());
+    let (log, options) = (node.log(), BatchOptions::INTERNAL);
+    node.context().lease.revoke();
+
+    let next = transactional_batch(Producer { epoch: 1, ..P }, 0);
+    let batch = RecordBatch::parse(&next).expect("a valid batch");
+    let appended = log.append_transactional(&partition, batch, log.hash_name("x"), Some(verified), options);
+    assert!(matches!(appended, Err(TransactionBlocked::Append(Blocked::NotReady(NotReady::NoLease)))));
+
+    let plain = frames::idempotent_batch(&["x"], (P.id, P.epoch, 1));
+    let batch = RecordBatch::parse(&plain).expect("a valid batch");
+    let appended = log.append(&partition, Payload::Batch { batch, options });
+    assert!(matches!(appended, Err(Blocked::NotReady(NotReady::NoLease))));
+
+    let aborted = node.runtime.block_on(abort_orphan(log, &partition, Q));
+    assert_eq!(aborted.map_err(|error| error.kind), Err(ErrorKind::NotReady));
 }
 
 #[test]

@@ -169,7 +169,7 @@ impl Log {
         {
             assert!(!batch.is_transactional(), "a transactional batch must be verified");
             return append_idempotent(self, partition, batch, sequence, options, |target| {
-                transactional::check_outside_transaction(partition, &target, sequence.producer_id, options)?;
+                transactional::check_outside_transaction(self, partition, &target, sequence.producer_id, options)?;
                 append_to(self, partition, target, payload)
             });
         }
@@ -283,10 +283,7 @@ fn append_idempotent<E: From<Blocked>>(
         Ok(BatchStatus::New) if is_behind && (is_foreign || !producers.knows(&sequence)) => return too_early(),
         Err(rejection) if is_behind && rejection.kind == ErrorKind::OutOfOrderSequence => return too_early(),
         Ok(status) => status,
-        // If this node has been deposed, the batches that seem to be missing may be stored at its successor. A sequence
-        // error is fatal for the producer, so return one only if this node is certain that it still leads.
-        Err(_) if !log.knows_high_watermark(partition) => return Err(Blocked::NotReady(NotReady::NoLease).into()),
-        Err(rejection) => return Err(Blocked::Rejected(rejection).into()),
+        Err(rejection) => return Err(reject_if_leader(log, partition, rejection).into()),
     };
     match status {
         BatchStatus::Duplicate(offset) if offset < base_offset => {
@@ -309,6 +306,19 @@ fn append_idempotent<E: From<Blocked>>(
             log.producer_budget.charge(usize::from(is_added), &log.partitions);
             Ok(accepted)
         }
+    }
+}
+
+/// Returns a rejection that follows from the partition's earlier batches, if this node is certain that it still leads.
+///
+/// If it has been deposed, the batches or markers that seem to be missing may be stored at its successor. Such a
+/// rejection is fatal for a producer, so the append must instead wait until the leader is known.
+#[cold]
+fn reject_if_leader(log: &Log, partition: &Partition, rejection: BrokerError) -> Blocked {
+    if log.knows_high_watermark(partition) {
+        Blocked::Rejected(rejection)
+    } else {
+        Blocked::NotReady(NotReady::NoLease)
     }
 }
 

@@ -9,7 +9,10 @@ use walrus_common::records::kafka::{Decision, Producer, RecordBatch};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::SegmentAt;
 
-use super::{Accepted, BatchOptions, Blocked, NotReady, Payload, Target, append_idempotent, append_to, open_segment};
+use super::{
+    Accepted, BatchOptions, Blocked, NotReady, Payload, Target, append_idempotent, append_to, open_segment,
+    reject_if_leader,
+};
 use crate::partition::Partition;
 use crate::partition::name_hash::NameHash;
 use crate::partition::transactions::{TransactionNumber, Writes};
@@ -73,7 +76,7 @@ impl Log {
                 verified.segment == writes.segment() || injected_bugs::is_on(Bug::VerificationOutlivesSegment)
             };
             let number = verified.filter(holds).ok_or(TransactionBlocked::Unverified)?.number;
-            check_first_batch(&writes, producer, number).map_err(Blocked::Rejected)?;
+            check_first_batch(&writes, producer, number).map_err(|error| reject_if_leader(self, partition, error))?;
             let accepted = append_to(self, partition, target, payload)?;
             writes.record_first_batch(producer, transactional_id, number);
             roll_over_if_full(self, partition, &mut writes, &accepted);
@@ -115,7 +118,7 @@ impl Log {
                 return Ok(target.accepted(0, appended, None));
             }
             Some(_) => {}
-            None => check_open(&writes, producer).map_err(Blocked::Rejected)?,
+            None => check_open(&writes, producer).map_err(|error| reject_if_leader(self, partition, error))?,
         }
         let mut buffer = Vec::new();
         let batch = RecordBatch::marker(producer, decision, now_ms(), &mut buffer);
@@ -128,6 +131,7 @@ impl Log {
 
 /// Rejects a batch without the transactional flag while its producer has a transaction open, as Kafka does.
 pub(super) fn check_outside_transaction(
+    log: &Log,
     partition: &Partition,
     target: &Target,
     producer_id: i64,
@@ -138,7 +142,8 @@ pub(super) fn check_outside_transaction(
     }
     match lock_writes(partition, target) {
         Ok(writes) if writes.open_epoch(producer_id).is_some() => {
-            Err(invalid_state(format!("producer {producer_id} must end its transaction before other writes")).into())
+            let text = format!("producer {producer_id} must end its transaction before other writes");
+            Err(reject_if_leader(log, partition, invalid_state(text)))
         }
         Err(TransactionBlocked::Append(blocked)) => Err(blocked),
         // The open transactions are not loaded yet, as can happen after each rollover. In secure mode, wait for them:

@@ -53,9 +53,13 @@ pub struct TransactionState {
     stalled: Mutex<Option<(Offset, Instant)>>,
 }
 
-/// Identifies the sealed records of a chain: only a rollover adds to them, and only a loss changes them.
+/// Identifies the sealed records that may belong to open transactions. A rollover adds to them, a deletion takes from
+/// them, and a loss changes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChainId {
+    /// See [`Chain::unsettled_start`]. Without it, a node that has loaded the indexes before a deletion would report a
+    /// lower last stable offset than one that loads them afterwards.
+    start: Option<Offset>,
     open_segment: u64,
     losses: u64,
 }
@@ -94,7 +98,7 @@ impl TransactionState {
     pub(crate) fn inherited(&self, chain: &Chain) -> Option<Arc<OpenTransactions>> {
         let (id, mut inherited) = (chain.id(), self.inherited.lock());
         if inherited.as_ref().is_none_or(|(known, _)| *known != id) {
-            let is_stable = chain.transactions?.stable_before.max(chain.log_start_offset) >= chain.last().base_offset;
+            let is_stable = id.start? >= chain.last().base_offset;
             *inherited = is_stable.then(|| (id, Arc::default()));
         }
         inherited.as_ref().map(|(_, open)| Arc::clone(open))
@@ -199,7 +203,12 @@ impl Writes {
 impl Chain {
     /// Identifies the sealed records, so that state derived from them can be validated.
     pub(crate) fn id(&self) -> ChainId {
-        ChainId { open_segment: self.last().number, losses: self.losses }
+        ChainId { start: self.unsettled_start(), open_segment: self.last().number, losses: self.losses }
+    }
+
+    /// Returns the first offset that may belong to an open transaction, or `None` if the partition is not transactional.
+    pub(crate) fn unsettled_start(&self) -> Option<Offset> {
+        self.transactions.map(|bounds| bounds.stable_before.max(self.log_start_offset))
     }
 
     /// Calls `read` with the index of the last segment and the number of its records that are known to be committed.
@@ -237,7 +246,7 @@ impl Partition {
 pub fn try_last_stable_offset(partition: &Partition) -> Option<Offset> {
     let chain = partition.chain();
     let last = chain.last();
-    let Some(bounds) = chain.transactions else {
+    let Some(start) = chain.unsettled_start() else {
         return Some(last.base_offset + last.segment.as_ref().map_or(0, walrus_store::Segment::committed));
     };
     let inherited = partition.transactions().inherited(&chain)?;
@@ -246,7 +255,7 @@ pub fn try_last_stable_offset(partition: &Partition) -> Option<Offset> {
         let here = index.open_at(committed).map(|(_, first)| last.base_offset + first);
         earlier.map(|(_, (_, first))| *first).chain(here).fold(last.base_offset + committed, Offset::min)
     });
-    Some(stable.max(bounds.stable_before).max(chain.log_start_offset))
+    Some(stable.max(start))
 }
 
 #[cfg(test)]

@@ -28,9 +28,9 @@ pub async fn wait_readable(log: &Arc<Log>, partition: &Arc<Partition>, offset: O
 async fn wait_stable_past(log: &Arc<Log>, partition: &Arc<Partition>, offset: Offset) {
     loop {
         // Read these first, so that no later change is missed.
-        let (end, log_start, id) = {
+        let (end, id) = {
             let chain = partition.chain();
-            (chain.last().end_offset(), chain.log_start_offset, chain.id())
+            (chain.last().end_offset(), chain.id())
         };
         let Ok(stable) = last_stable_offset(log, partition).await else {
             return tokio::time::sleep(RETRY_DELAY).await;
@@ -39,7 +39,7 @@ async fn wait_stable_past(log: &Arc<Log>, partition: &Arc<Partition>, offset: Of
             return;
         }
         // A deletion or a loss can move the last stable offset without a new record.
-        let has_changed = |chain: &Chain| (chain.log_start_offset != log_start || chain.id() != id).then_some(());
+        let has_changed = |chain: &Chain| (chain.id() != id).then_some(());
         tokio::select! {
             () = wait_past(partition, end) => {}
             () = partition.wait_for(has_changed) => {}

@@ -90,8 +90,8 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
     let _loading = state.loading.lock().await;
     let (id, swaps, mut offset) = {
         let chain = partition.chain();
-        let Some(bounds) = chain.transactions.filter(|_| state.inherited(&chain).is_none()) else { return Ok(()) };
-        (chain.id(), chain.swaps, bounds.stable_before.max(chain.log_start_offset))
+        let Some(start) = chain.unsettled_start().filter(|_| state.inherited(&chain).is_none()) else { return Ok(()) };
+        (chain.id(), chain.swaps, start)
     };
     let mut walk = Walk::new(ONLY_OPEN);
     loop {
