@@ -298,6 +298,20 @@ fn an_open_transaction_holds_nothing_back_once_its_segments_are_deleted() {
     cluster.expect_aborted(&[batch], &[3]);
 }
 
+#[test]
+fn an_orphan_stops_blocking_its_producer_once_its_segments_are_deleted() {
+    let mut cluster = Cluster::start(1, "");
+    cluster.write(P, 1);
+    cluster.roll_over();
+    cluster.write(Q, 1);
+    let (node, partition) = cluster.leader();
+    node.runtime.block_on(topics::delete_records(node.broker(), "t", Some(Offset(1)))).expect("is deleted");
+    eventually("the deletion is applied", || partition.offsets().log_start_offset == Offset(1));
+    assert_eq!(cluster.write(Producer { epoch: 1, ..P }, 2), 2);
+    let blocked = cluster.try_write(Producer { epoch: 1, ..Q }, Some(cluster.verify(2)));
+    assert!(is_invalid_state(&blocked), "this orphan still has a record");
+}
+
 /// The marker of the open transaction may be stored at the next leader.
 #[test]
 fn a_leader_without_a_lease_does_not_judge_by_its_open_transactions() {

@@ -70,6 +70,8 @@ pub struct Writes {
     segment: u64,
     /// The open transactions by producer id, or `None` until the inherited ones are known.
     open: Option<BTreeMap<i64, Open>>,
+    /// The chain from which `open` has its inherited transactions.
+    inherited_from: Option<ChainId>,
     /// For each producer id, all transactions with a lower number are over.
     ended_below: BTreeMap<i64, TransactionNumber>,
     /// Number of aborted transactions, each of which stays in the segment's index.
@@ -129,13 +131,15 @@ impl Writes {
     /// Returns true if the table is valid for the chain's last segment, after starting it from `inherited` if needed.
     pub(crate) fn follow(&mut self, chain: &Chain, state: &TransactionState) -> bool {
         self.advance_to(chain.last().number);
-        if self.open.is_none() {
-            self.open = state.inherited(chain).map(|inherited| {
-                inherited
-                    .iter()
-                    .map(|(&id, &(epoch, _))| (id, Open { epoch, transactional_id: None }))
-                    .collect_ordered()
-            });
+        if self.inherited_from != Some(chain.id())
+            && let Some(inherited) = state.inherited(chain)
+        {
+            self.inherited_from = Some(chain.id());
+            let unverified = inherited.iter().map(|(&id, &(epoch, _))| (id, Open { epoch, transactional_id: None }));
+            let open = self.open.get_or_insert_with(|| unverified.collect_ordered());
+            // Forget the transactions whose records are all gone. Otherwise an orphan would keep blocking its producer,
+            // although an operator can no longer find it.
+            open.retain(|id, open| open.transactional_id.is_some() || inherited.contains_key(id));
         }
         self.open.is_some()
     }
