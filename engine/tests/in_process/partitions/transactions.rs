@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use tempfile::{TempDir, tempdir};
 use walrus_broker::topics;
 use walrus_common::records::kafka::{Decision, Producer, RecordBatch};
@@ -267,10 +268,10 @@ fn deleting_records_moves_the_last_stable_offset_and_wakes_consumers() {
     let batches = [0, 1, 2].map(|_| (P, cluster.write(P, 1)));
     let (node, partition) = cluster.leader();
     node.runtime.block_on(async {
-        let deleted = topics::delete_records(node.broker(), "t", Some(Offset(2)));
-        tokio::join!(wait_readable(node.log(), &partition, Offset(0), Isolation::ReadCommitted), deleted)
-            .1
-            .expect("is deleted");
+        let mut waiting = Box::pin(wait_readable(node.log(), &partition, Offset(0), Isolation::ReadCommitted));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        topics::delete_records(node.broker(), "t", Some(Offset(2))).await.expect("is deleted");
+        waiting.await;
     });
     cluster.roll_over();
     assert_eq!(cluster.ends(), (2, 3));
@@ -319,17 +320,21 @@ fn a_leader_without_a_lease_does_not_judge_by_its_open_transactions() {
     cluster.write(P, 1);
     let (verified, (node, partition)) = (cluster.verify(2), cluster.leader());
     let (log, options) = (node.log(), BatchOptions::INTERNAL);
+    let append_plain = |id, sequence| {
+        let (bytes, _runtime) = (frames::idempotent_batch(&["x"], (id, 0, sequence)), node.runtime.enter());
+        let batch = RecordBatch::parse(&bytes).expect("a valid batch");
+        log.append(&partition, Payload::Batch { batch, options }).map(|accepted| accepted.first_offset().0)
+    };
+    assert!(is_invalid_state(&append_plain(P.id, 1).map_err(Into::into)));
+    assert!(matches!(append_plain(Q.id, 0), Ok(1)));
+
     node.context().lease.revoke();
+    assert!(matches!(append_plain(P.id, 1), Err(Blocked::NotReady(NotReady::NoLease))));
 
     let next = transactional_batch(Producer { epoch: 1, ..P }, 0);
     let batch = RecordBatch::parse(&next).expect("a valid batch");
     let appended = log.append_transactional(&partition, batch, log.hash_name("x"), Some(verified), options);
     assert!(matches!(appended, Err(TransactionBlocked::Append(Blocked::NotReady(NotReady::NoLease)))));
-
-    let plain = frames::idempotent_batch(&["x"], (P.id, P.epoch, 1));
-    let batch = RecordBatch::parse(&plain).expect("a valid batch");
-    let appended = log.append(&partition, Payload::Batch { batch, options });
-    assert!(matches!(appended, Err(Blocked::NotReady(NotReady::NoLease))));
 
     let aborted = node.runtime.block_on(abort_orphan(log, &partition, Q));
     assert_eq!(aborted.map_err(|error| error.kind), Err(ErrorKind::NotReady));
