@@ -10,7 +10,9 @@ use tempfile::{TempDir, tempdir};
 use walrus_common::records::{RecordFormat, kafka, put_record};
 use walrus_common::types::{Durability, NodeId, Offset, SegmentUid, TopicSettings};
 use walrus_context::error::{BrokerError, ErrorKind};
-use walrus_context::jobs::JobKind;
+use walrus_context::jobs::{Job, JobKind};
+use walrus_lifecycle::decommission::DecommissionJob;
+use walrus_lifecycle::repair::Repairs;
 use walrus_metadata::state::{Command, Outcome, PartitionInfo, SegmentInfo};
 use walrus_partitions::claim::{Pin, incarnation};
 use walrus_partitions::compaction::output::Output;
@@ -175,6 +177,31 @@ fn a_node_leaves_an_output_that_the_repair_job_has_not_verified() {
         info(node).segments.by_number(1).expect("exists").replicas.len() == 2
     });
     assert_eq!(read_all(node), [true; END as usize]);
+}
+
+#[test]
+fn only_outputs_are_left_without_verification_and_only_one_replica_decides() {
+    let cluster = Cluster::start(3, 3);
+    cluster.nodes.iter().for_each(|node| node.context().jobs.inject_fault(JobKind::Decommission, true));
+    cluster.wait_tidy();
+    let node = &cluster.nodes[0];
+    let mut claim = claim(node);
+    eventually("all is durable", || node.runtime.block_on(claim.confirmed_end(Offset(END))).0 == END);
+    replace(node, &mut claim, 0..RECORDS, 3).expect("is swapped in");
+    drop(claim);
+    cluster.wait_tidy();
+    node.runtime.block_on(node.broker().decommission(NodeId(3), false)).expect("is accepted");
+
+    // Returns the number of replicas of the output and of the next segment. A new `Repairs` has verified nothing.
+    let run_round = |node: &Running| {
+        let mut job = DecommissionJob::new(Repairs::new(node.log().clone()));
+        node.runtime.block_on(node.log().catch_up()).expect("the metadata is available");
+        eventually("a round succeeds", || node.runtime.block_on(job.round()).is_ok());
+        [0, 1].map(|index| info(node).segments[index].replicas.len())
+    };
+    assert_eq!(run_round(&cluster.nodes[1]), [3, 3]);
+    eventually("the node has left the output", || run_round(node)[0] == 2);
+    assert_eq!(run_round(node), [2, 3]);
 }
 
 #[test]
