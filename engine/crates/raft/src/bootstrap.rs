@@ -235,9 +235,6 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         identity.present_as(&local);
     }
     let view = files.machine.view();
-    if setup.listener.is_none() && view.read(|state| state.nodes.len() > 1) {
-        return Err(MetadataError::NoListener(setup.peer_address.clone()));
-    }
     let peers = {
         let view = Arc::clone(&view);
         let known = move |node_id| {
@@ -287,8 +284,21 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     // Check the mode here. Raft has applied the committed entries of its log, so the state shows whether secure mode is
     // final, and no request has been served yet.
     raft_node.check_security_mode()?;
+    if is_alone && !is_sole_member(&raft_node).await? {
+        return Err(MetadataError::NoListener(setup.peer_address));
+    }
     spawn_tasks(&raft_node, queue, incoming, configured, DiskTest::new(setup.dir.join("disk-test")));
     Ok(Started { raft_node, listener, foreign, is_founder })
+}
+
+/// Returns true if the Raft group consists of this node only. The applied state cannot tell, because it may be older
+/// than the log. Neither can Raft's metrics, which are empty until its task has run.
+async fn is_sole_member(raft_node: &RaftNode) -> Result<bool, MetadataError> {
+    let own = raft_node.raft_id();
+    let is_sole = raft_node
+        .raft
+        .with_raft_state(move |state| state.membership_state.effective().nodes().map(|(id, _)| *id).eq([own]));
+    is_sole.await.map_err(|error| MetadataError::Raft(error.to_string().into()))
 }
 
 /// Joins or founds a cluster when the directory is empty.

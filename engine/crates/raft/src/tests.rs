@@ -1,15 +1,18 @@
-//! A quick test of running nodes. The thorough ones are in `engine/tests/metadata`.
+//! Quick tests of running nodes. The thorough ones are in `engine/tests/metadata`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use openraft::RaftLogReader;
+use openraft::storage::RaftLogStorage;
 use walrus_common::level::Levels;
 use walrus_common::platform::clock::BootClock;
 use walrus_common::types::DirectoryStamp;
 use walrus_metadata::state::{Holdings, fixtures};
 
 use super::*;
+use crate::raft::log::RaftLog;
 
 /// Starts a node in its folder of `root`, and waits until it has a lease.
 async fn start(root: &Path, node_id: u64, join: Vec<String>) -> (Metadata, PeerListener) {
@@ -65,6 +68,38 @@ async fn a_survivor_forms_a_cluster_that_another_node_joins_and_takes_over() {
         }
         while first.propose(fixtures::create_topic("u", 2)).await.is_err() || second.catch_up().await.is_err() {}
         assert_eq!(second.view(|state| state.named("u").last().replicas.len()), 2);
+        first.shutdown();
+        second.shutdown();
+    };
+    tokio::time::timeout(Duration::from_mins(1), scenario).await.expect("ends in time");
+}
+
+/// Makes a stopped node's directory look as if the node had stopped before it wrote a commit index or a snapshot.
+async fn forget_commits(dir: &Path) {
+    let snapshot = dir.join("snapshot");
+    if snapshot.exists() {
+        std::fs::remove_file(snapshot).expect("removes");
+    }
+    let mut log = RaftLog::open(&dir.join("log")).expect("opens");
+    log.save_committed(None).await.expect("queues");
+    // The commit index is written together with the vote.
+    let vote = log.read_vote().await.expect("reads").expect("has followed a leader");
+    log.save_vote(&vote).await.expect("writes");
+    log.shutdown();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_a_new_address_finds_its_cluster_in_entries_that_it_has_not_applied() {
+    let root = tempfile::tempdir().expect("temp dir");
+    let scenario = async {
+        // Each start has a new address, whereas Raft's membership keeps the first one.
+        start(root.path(), 1, Vec::new()).await.0.shutdown();
+        let (first, _listener) = start(root.path(), 1, Vec::new()).await;
+        start(root.path(), 2, vec![first.peer_address()]).await.0.shutdown();
+        forget_commits(&root.path().join("2")).await;
+
+        let (second, _listener) = start(root.path(), 2, Vec::new()).await;
+        assert_eq!(second.raft_node.addresses_of_others(), [first.peer_address()]);
         first.shutdown();
         second.shutdown();
     };

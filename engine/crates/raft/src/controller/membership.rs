@@ -152,12 +152,23 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
 }
 
 impl RaftNode {
-    /// Returns the peer addresses that the other nodes have registered.
+    /// Returns the peer addresses that the other nodes have registered, including those in entries that are not applied.
+    ///
+    /// The commit index reaches the disk only with the next append. After a restart, this node therefore cannot apply
+    /// its last entries until it has found the leader, and they may hold the only addresses that lead there. For a node
+    /// that has just joined, they can be the whole log.
     pub(crate) fn addresses_of_others(&self) -> Vec<String> {
+        let pending = self.log.addresses_after(self.view.applied_index());
+        let mut addresses = Vec::new();
         self.view.read(|state| {
-            let others = state.nodes.iter().filter(|(node_id, _)| **node_id != self.node_id);
-            others.map(|(_, node)| node.peer_address.clone()).collect()
-        })
+            let applied = state.nodes.iter().map(|(node_id, node)| (node_id, &node.peer_address));
+            for (node_id, address) in applied.chain(&pending) {
+                if *node_id != self.node_id && !addresses.contains(address) {
+                    addresses.push(address.clone());
+                }
+            }
+        });
+        addresses
     }
 
     /// Exchanges addresses with the node at `address`. Returns the connection if that is another member.

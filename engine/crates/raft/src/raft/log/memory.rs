@@ -6,6 +6,7 @@ use std::ops::{Bound, RangeBounds};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use walrus_metadata::state::Command;
 
 use super::file::{Kind, Operations, operation_bytes};
 use super::writer::Waiter;
@@ -178,6 +179,15 @@ impl Log {
             has_space
         };
         start + self.entries.iter().skip(skipped).take_while(fits).count() as u64
+    }
+
+    /// Returns the commands of the entries after `index`, oldest first.
+    pub(super) fn commands_after(&self, index: u64) -> impl Iterator<Item = &Command> {
+        let start = self.entries.partition_point(|stored| stored.entry.log_id.index <= index);
+        self.entries.range(start..).flat_map(|stored| match &stored.entry.payload {
+            EntryPayload::Normal(batch) => batch.commands.as_slice(),
+            EntryPayload::Blank | EntryPayload::Membership(_) => &[],
+        })
     }
 
     pub(super) fn read(&self, range: &impl RangeBounds<u64>) -> Vec<Entry> {

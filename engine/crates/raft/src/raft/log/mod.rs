@@ -21,7 +21,10 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
+use walrus_common::collections::SmallMap;
 use walrus_common::platform::clock::Instant;
+use walrus_common::types::NodeId;
+use walrus_metadata::state::Command;
 use walrus_store::StallDetector;
 
 use self::file::LogFile;
@@ -118,6 +121,17 @@ impl RaftLog {
     /// Returns the index of the last entry, or 0.
     pub(crate) fn last_index(&self) -> u64 {
         self.log().last_id().map_or(0, |id| id.index)
+    }
+
+    /// Returns the last peer address that each node registers in the entries after `index`, committed or not.
+    pub(crate) fn addresses_after(&self, index: u64) -> SmallMap<NodeId, String> {
+        let mut addresses = SmallMap::new();
+        for command in self.log().commands_after(index) {
+            if let Command::RegisterNode { node_id, info } = command {
+                addresses.insert(*node_id, info.peer_address.clone());
+            }
+        }
+        addresses
     }
 
     /// Returns true if the log is large enough to be worth a snapshot and a purge.
