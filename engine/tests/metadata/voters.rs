@@ -25,9 +25,8 @@ fn wait_for_voters(cluster: &MetadataCluster, count: usize) {
 
 /// Waits for a node's first snapshot, and returns its path.
 fn wait_for_snapshot(cluster: &MetadataCluster, node_id: NodeId) -> PathBuf {
-    let path = cluster.dir(node_id).join("snapshot");
-    eventually("the node has a snapshot", || path.exists());
-    path
+    eventually("the node has a snapshot", || cluster.nodes[&node_id].raft_metrics().snapshot.is_some());
+    cluster.dir(node_id).join("snapshot")
 }
 
 /// Returns the voters and the learners.

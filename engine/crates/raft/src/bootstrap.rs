@@ -269,6 +269,13 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         levels: setup.levels,
     };
     let identity = if let Some(identity) = files.identity.clone() {
+        // Not an error, because the leader still finds this node if its address is the same.
+        if identity.origin == Origin::Joined && configured.is_empty() && files.log.last_index() == 0 {
+            tracing::warn!(
+                "this node stopped while it was joining, and knows no other member; \
+                 if it does not become ready, start it with --join"
+            );
+        }
         identity
     } else {
         let identity = find_cluster(&setup, is_alone, &files, &peers, &info, foreign.clone()).await?;

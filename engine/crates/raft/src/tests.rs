@@ -76,10 +76,7 @@ async fn a_survivor_forms_a_cluster_that_another_node_joins_and_takes_over() {
 
 /// Makes a stopped node's directory look as if the node had stopped before it wrote a commit index or a snapshot.
 async fn forget_commits(dir: &Path) {
-    let snapshot = dir.join("snapshot");
-    if snapshot.exists() {
-        std::fs::remove_file(snapshot).expect("removes");
-    }
+    std::fs::remove_file(dir.join("snapshot")).expect("removes");
     let mut log = RaftLog::open(&dir.join("log")).expect("opens");
     log.save_committed(None).await.expect("queues");
     // The commit index is written together with the vote.
