@@ -54,7 +54,8 @@ impl Job for RetentionJob {
                 let clock = WallClock::steady_at(at_ms);
                 has_aged(log, partition, &clock) || plan(log, partition, Some(&clock)).is_some()
             });
-            let aged = due.iter().filter(|partition| has_aged(log, partition, clock)).cloned().collect();
+            // The schedule must not see a postponement, or it would let the partition sleep.
+            let aged = due.iter().filter(|it| has_aged(log, it, clock) && !it.is_pass_starting()).cloned().collect();
             rollover::hand_over(log, early_rollovers::admit(log, aged)).await;
             for partition in due.iter().filter(|partition| plan(log, partition, Some(clock)).is_some()) {
                 submit(log, partition, Some(clock.clone()));

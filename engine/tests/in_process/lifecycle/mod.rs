@@ -6,3 +6,4 @@ mod reconfigure;
 mod recovery;
 mod removal;
 mod repair;
+mod retention;

@@ -43,6 +43,7 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     if !cleaner.is_due(partition, settled_end, clock) {
         return Ok(false);
     }
+    let starting = partition.start_pass();
     let claim = Claim::begin(log, partition).await?;
     let settings = claim.config.compaction().map(|settings| cleaner.adapt(&claim.info, settings));
     let Some(plan) = settings.and_then(|settings| plan::plan(&claim.info, &settings, settled_end, clock)) else {
@@ -51,6 +52,7 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let Some(listed) = producer_replay::committed_batches(log, partition, PRODUCER_IDLE_MAX).await? else {
         return Ok(false);
     };
+    drop(starting);
     let listed: Vec<Offset> = listed.into_iter().map(|(offset, _)| offset).collect();
     let mut pass = Pass { cleaner, partition, claim };
     pass.confirm(&plan).await?;

@@ -9,6 +9,7 @@ pub mod cursors;
 pub mod fixtures;
 pub(crate) mod index_cache;
 pub mod name_hash;
+mod pass_start;
 pub(crate) mod producer_budget;
 pub mod producer_state;
 pub(crate) mod read_ahead;
@@ -32,6 +33,7 @@ use self::activity::{Activities, Activity};
 pub use self::chain::{AppendState, Chain, Evicted, LastSegment, Offsets, Route, SegmentEntry};
 pub(crate) use self::claim_use::ClaimUse;
 use self::cursors::Cursors;
+pub use self::pass_start::PassStart;
 use self::producer_state::Producers;
 use self::traffic::Traffic;
 use self::transactions::TransactionState;
@@ -51,6 +53,8 @@ pub struct Partition {
     transactions: OnceLock<Box<TransactionState>>,
     /// Number of passes and pins on this node that have the partition's compaction claim, or are about to take it.
     claim_uses: AtomicU32,
+    /// Number of [`PassStart`] guards.
+    starting_passes: AtomicU32,
     /// The records that this node has appended as the leader.
     pub produced: Traffic,
     /// The records that this node has delivered to consumers.
@@ -85,6 +89,7 @@ impl Partition {
             loading_producers: AsyncMutex::default(),
             transactions: OnceLock::new(),
             claim_uses: AtomicU32::new(0),
+            starting_passes: AtomicU32::new(0),
             produced: Traffic::default(),
             consumed: Traffic::default(),
             activity: activities.register(info.id),
@@ -211,6 +216,12 @@ impl Partition {
     /// Returns the cursors. They are valid only while this node leads.
     pub(crate) fn cursors(&self) -> Arc<Cursors> {
         Arc::clone(&self.cursors.read())
+    }
+
+    /// Keeps the state of idempotent producers from being loaded or listed, until the guard is dropped.
+    #[cfg(feature = "testing")]
+    pub fn stall_producer_replay(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.loading_producers.blocking_lock()
     }
 
     /// Locks the state of idempotent producers. The lock is held during each idempotent append, and each append to a

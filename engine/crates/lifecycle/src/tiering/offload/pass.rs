@@ -100,6 +100,7 @@ pub(super) async fn run(
         needs_manifest(facts).then(|| (facts.info.last().number, facts.open_bytes))
     });
     let Some((open_number, open_bytes)) = open.flatten() else { return Ok(Outcome::Postponed) };
+    let starting = partition.start_pass();
     let claim = Claim::begin(log, partition).await?;
     let facts = Facts {
         info: &claim.info,
@@ -124,6 +125,7 @@ pub(super) async fn run(
             _ => *evict_before = Offset(0),
         }
     }
+    drop(starting);
     let batches = batches.filter(|batches: &Vec<_>| batches.len() <= EvictedBatch::PER_PARTITION_MAX);
     let is_idle = matches!(plan, Plan::Upload { required_end, end, evict_before: Offset(0) } if required_end == end);
     // The folder may have objects of an earlier partition with this id, if the cluster was restored from a backup.
