@@ -45,7 +45,7 @@ impl Producer {
     }
 
     fn try_send_offset(&mut self, offset: i64, generation: i32) -> i16 {
-        let request = self.offset_request(offset).with_generation_id(generation);
+        let request = self.offset_request(offset).with_generation_id_or_member_epoch(generation);
         retry(|| self.client.call(&request, 3).topics[0].partitions[0].error_code)
     }
 
