@@ -6,7 +6,7 @@ import re
 import tempfile
 import unittest
 
-from tlc_tool import Problem, inputs, output, results, steps, table, topics
+from tlc_tool import Problem, inputs, jar, output, results, steps, table, topics
 
 VIOLATION = """\
 Error: Invariant S3 is violated.
@@ -196,7 +196,7 @@ class ResultsAreCurrent(unittest.TestCase):
 
     def test_configurations(self):
         configs = [c for c in inputs.load_configs().values() if c.kind != "deep"]
-        self.assert_good("run", results.RUN_HEAD, inputs.config_inputs(configs), lambda row: row[-2] == "passes")
+        self.assert_good("run", results.RUN_HEAD, inputs.config_inputs(configs), lambda row: row[-3] == "passes")
 
     def test_reachability_checks(self):
         marks = inputs.reach_inputs(inputs.load_reach(), inputs.load_configs())
@@ -205,6 +205,21 @@ class ResultsAreCurrent(unittest.TestCase):
     def test_mutants(self):
         marks = inputs.mutant_inputs(inputs.load_mutants(), inputs.load_configs())
         self.assert_good("mutants", results.MUTANT_HEAD, marks, lambda row: row[3] != "")
+
+    def test_a_pass_counts_only_for_the_same_inputs_and_the_same_tlc(self):
+        name, *_, version, mark = results.rows_before("run", results.RUN_HEAD)["Move-small"]
+        self.assertTrue(results.has_passed(name, version, mark))
+        self.assertFalse(results.has_passed(name, version, "other inputs"))
+        self.assertFalse(results.has_passed(name, "another version", mark))
+        self.assertFalse(results.has_passed("another configuration", version, mark))
+
+
+class DownloadingTlc(unittest.TestCase):
+    def test_a_jar_with_another_checksum_is_not_installed(self):
+        with tempfile.TemporaryDirectory() as cache:
+            with self.assertRaisesRegex(Problem, jar.JAR_SHA256):
+                jar.install(b"another jar", pathlib.Path(cache, "tla2tools.jar"))
+            self.assertEqual(list(pathlib.Path(cache).iterdir()), [])
 
 
 if __name__ == "__main__":

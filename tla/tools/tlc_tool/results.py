@@ -11,24 +11,31 @@ RESULTS = TLA / "RESULTS.md"
 HEAD = """# Model checking results
 
 Written by `tla/tools/tlc.py`; do not edit. `inputs` is a fingerprint of the specification and configuration that were
-checked; a row whose inputs have changed is dropped. `seconds` is TLC's CPU time divided by its number of workers (two
-for configurations, otherwise one), which approximates the duration on idle cores regardless of other load.
+checked; a row whose inputs have changed is dropped. `TLC` is the version and the revision of the model checker.
+`seconds` is TLC's CPU time divided by its number of workers (two for configurations, otherwise one), which approximates
+the duration on idle cores regardless of other load.
 """
 
-RUN_HEAD = ("configuration", "kind", "states generated", "distinct", "depth", "seconds", "result", "inputs")
-REACH_HEAD = ("reached", "spec", "false property", "steps", "seconds", "case reached", "inputs")
-MUTANT_HEAD = ("mutant", "configuration", "broken", "steps", "seconds", "shortest counterexample", "inputs")
-DEEP_HEAD = ("configuration", "states visited", "seconds", "result", "inputs")
+RUN_HEAD = ("configuration", "kind", "states generated", "distinct", "depth", "seconds", "result", "TLC", "inputs")
+REACH_HEAD = ("reached", "spec", "false property", "steps", "seconds", "case reached", "TLC", "inputs")
+MUTANT_HEAD = ("mutant", "configuration", "broken", "steps", "seconds", "shortest counterexample", "TLC", "inputs")
+DEEP_HEAD = ("configuration", "states visited", "seconds", "result", "TLC", "inputs")
 
 
-def run_row(config, good, outcome, mark):
+def run_row(config, good, outcome, version, mark):
     return (config.name, config.kind, f"{outcome.generated:,}", f"{outcome.distinct:,}", str(outcome.depth),
-            f"{outcome.seconds:.0f}", "passes" if good else "FAILS", mark)
+            f"{outcome.seconds:.0f}", "passes" if good else "FAILS", version, mark)
 
 
 def total_of(rows):
     sums = [f"{sum(number(row[i]) for row in rows):,}" for i in (2, 3, 5)]
-    return ("all", "", sums[0], sums[1], "", sums[2], "", "")
+    return ("all", "", sums[0], sums[1], "", sums[2], "", "", "")
+
+
+def has_passed(name, version, mark):
+    """Returns whether RESULTS.md records that this version of TLC passed a configuration with the inputs `mark`."""
+    row = rows_before("run", RUN_HEAD).get(name, ())
+    return row[RUN_HEAD.index("result"):] == ("passes", version, mark)
 
 
 def write_run(rows, configs, inputs):
