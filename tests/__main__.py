@@ -18,9 +18,9 @@ from tests.catalog import GROUPS, SUITES, Suite
 # The Debian package of each program whose package has another name.
 PACKAGES = {
     "c++": "g++", "cargo": "Rust", "fsfreeze": "util-linux", "go": "Go", "ip": "iproute2", "java": "default-jdk",
-    "javac": "default-jdk", "mkfs.ext4": "e2fsprogs", "mvn": "maven", "nft": "nftables", "nsenter": "util-linux",
-    "setpriv": "util-linux", "setsid": "util-linux", "ss": "iproute2", "systemd-nspawn": "systemd-container",
-    "tc": "iproute2", "unshare": "util-linux",
+    "javac": "default-jdk", "mkfs.ext4": "e2fsprogs", "mvn": "maven", "nft": "nftables", "npx": "npm",
+    "nsenter": "util-linux", "setpriv": "util-linux", "setsid": "util-linux", "ss": "iproute2",
+    "systemd-nspawn": "systemd-container", "tc": "iproute2", "unshare": "util-linux",
 }
 COMMON_OPTIONS = """\
 BINARIES=<directory> uses the walrus and walrus-cli there instead of building a broker.

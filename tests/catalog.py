@@ -134,6 +134,9 @@ PACKAGES = [
               --target aarch64-apple-darwin"""),
     Suite("arm", "Run the quick start, the store's tests and a data directory of this machine on emulated Arm",
           ("PAGES=16384",), programs="rustup aarch64-linux-gnu-gcc qemu-aarch64", shell="tests/arm.sh"),
+    Suite("lint-console", "Check the names and types in the console's JavaScript", broker=None, programs="npx", shell="""
+          npx --yes --package typescript@7.1.2 tsc --allowJs --checkJs --noEmit --strict false \
+              engine/src/admin/console/*.js"""),
     Suite("lint-helm", "Check the Helm chart, and that the manifest matches it; UPDATE is `make manifest`",
           ("UPDATE=1",), broker=None, conda=(HELM,), shell="deploy/helm/check.sh ${UPDATE:+--update}"),
     Suite("helm", "Run the Helm chart's pods as processes", ("ONLY=secure",), root=True,

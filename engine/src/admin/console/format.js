@@ -21,6 +21,7 @@ export const latency = (seconds) => scaled(seconds == null ? null : seconds * 1e
 
 export function duration(ms) {
   if (ms == null) return UNKNOWN;
+  /** @type {[number, string][]} */
   const units = [
     [86400000, "d"],
     [3600000, "h"],

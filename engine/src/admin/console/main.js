@@ -13,6 +13,7 @@ import { searchPage } from "./search.js";
 import { settingsPage, topicPage, topicsPage } from "./topics.js";
 
 const REFRESH_MS = 2000;
+/** @type {[RegExp, Function][]} */
 const ROUTES = [
   [/^$/, overviewPage],
   [/^topics$/, topicsPage],
@@ -37,15 +38,15 @@ function missingPage({ root }) {
 function route(path) {
   try {
     const [pattern, page] = ROUTES.find(([pattern]) => pattern.test(path)) ?? [/^/, missingPage];
-    return [page, decodeURIComponent(pattern.exec(path)[1] ?? "")];
+    return { page, name: decodeURIComponent(pattern.exec(path)[1] ?? "") };
   } catch {
-    return [missingPage, ""];
+    return { page: missingPage, name: "" };
   }
 }
 
 function navigate() {
   const [, path, query] = /^#?\/?([^?]*)\??(.*)$/s.exec(location.hash);
-  const [page, name] = route(path);
+  const { page, name } = route(path);
   const opened = { path, name, query: Object.fromEntries(new URLSearchParams(query)), root: el("div") };
   /** Changes the query without rebuilding the page, so that an input keeps its focus. */
   opened.filter = (changes) => {
@@ -58,7 +59,7 @@ function navigate() {
   view = opened;
   byId("page").replaceChildren(view.root);
   document.title = [name, path.split("/")[0], "Walrus"].filter(Boolean).join(" · ");
-  for (const link of document.querySelectorAll("nav a")) {
+  for (const link of document.querySelector("nav").querySelectorAll("a")) {
     link.ariaCurrent = link.hash === href(path.split("/")[0]) ? "page" : null;
   }
   scrollTo(0, 0);
@@ -75,7 +76,8 @@ async function refresh(shown) {
   const [cluster, page] = await Promise.allSettled([request, shown.refresh(request)]);
   shown.isLoading = false;
   if (shown !== view) return;
-  showFrame(cluster.value, cluster.reason ?? page.reason);
+  if (cluster.status === "rejected") showFrame(undefined, cluster.reason);
+  else showFrame(cluster.value, page.status === "rejected" ? page.reason : undefined);
   timer = setTimeout(refresh, shown.isDue ? 0 : REFRESH_MS, shown);
 }
 
