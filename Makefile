@@ -188,12 +188,15 @@ test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and th
 	$(ENGINE_TESTS) --test metadata --test cluster -- --test-threads=$(SLOW_THREADS)
 	@if [ "$$(uname)" = Linux ]; then $(SIM); else echo "SKIPPED: the simulation needs Linux's /proc"; fi
 	@if python3 -c 'import tomllib' 2> /dev/null; then \
-	  (cd tla/tools && python3 -m unittest -q test_tlc) && python3 tla/tools/tlc.py small --skip-if-missing; \
+	  (cd tla/tools && python3 -m unittest -q test_tlc) && python3 tla/tools/tlc.py small --skip-recorded --skip-if-missing; \
 	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi
 
 seaweedfs:
 	@scripts/install-seaweedfs.sh
 
+# The profile `dev` checks each crate once and optimises no C code. But if RocksDB is compiled from source, the
+# benchmark's profile avoids compiling it a second time.
+CLIPPY = $(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile $(if $(ROCKSDB_LIB),dev,measure) --workspace
 # `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need calls of their own. These
 # select the same packages and profile, and therefore check few dependencies again.
 lint: $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
@@ -202,9 +205,9 @@ lint: $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Check formatting, vocabulary, licen
 	python3 -m tests.conformance.page --check
 	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
 	cargo deny check licenses bans sources
-	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --all-targets -- -D warnings
-	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --test metadata --test cluster -- -D warnings
-	$(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile measure --workspace --features walrus-engine/sim --lib --test sim -- -D warnings
+	$(CLIPPY) --all-targets -- -D warnings
+	$(CLIPPY) --test metadata --test cluster -- -D warnings
+	$(CLIPPY) --features walrus-engine/sim --lib --test sim -- -D warnings
 
 check: ## Run a suite with real clients, faults or packages: SUITE=damage QUICK=1. Without SUITE, list the suites
 	@$(CHECK) $(GIVEN)

@@ -18,6 +18,16 @@ jobs:
       # The tests create loop devices and network namespaces, and `make setup` installs packages, so they need root.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" bash .ci/run
 
+  # A new advisory can appear without any commit, so this is a job of its own and not part of .ci/run.
+  advisories:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install stable
+      - run: cargo install --locked cargo-deny
+      - run: cargo deny check advisories
+
   platforms:
     strategy:
       fail-fast: false
