@@ -8,6 +8,7 @@ mod consumer;
 mod decoding;
 mod destination;
 mod input;
+mod json_object;
 mod mirror;
 mod offsets;
 mod origin;

@@ -2,13 +2,14 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
-use base64::write::EncoderWriter;
 use walrus_client::Delivery;
 use walrus_common::records::kafka::RecordView;
 use walrus_schemas::{Framed, Part, SchemaId};
 
 use super::decoding::{Decoded, Field};
+use super::json_object::JsonObject;
 use super::template::{Piece, Template};
 use crate::output::{Output, paint};
 use crate::units::show_time;
@@ -115,10 +116,14 @@ impl<'a> Printer<'a> {
                 out.write_all(b"\n")
             }
             Format::Json => {
-                write!(out, r#"{{"delivery_count":{delivery_count},"offset":{offset},"partition":{partition}"#)?;
-                write!(out, r#","topic":"{topic}""#)?;
-                self.part(out, b",\"value", record.value, decoded.value.as_ref())?;
-                out.write_all(b"}\n")
+                let mut object = JsonObject::begin(out)?;
+                object.put("delivery_count", delivery_count)?;
+                object.put("offset", offset)?;
+                object.put("partition", partition)?;
+                object.put("topic", topic)?;
+                self.part(&mut object, "value", record.value, decoded.value.as_ref())?;
+                object.end()?;
+                out.write_all(b"\n")
             }
             _ => self.print(out, place, record, decoded),
         }
@@ -134,6 +139,7 @@ impl<'a> Printer<'a> {
         if self.time.0 != record.time_ms {
             self.time = (record.time_ms, if record.time_ms == -1 { "-".into() } else { show_time(record.time_ms) });
         }
+
         let (dim, normal) = if self.has_color { ("\x1b[2m", "\x1b[0m") } else { ("", "") };
         write!(out, "{dim}{}", self.time.1)?;
         if self.names_topic {
@@ -151,6 +157,7 @@ impl<'a> Printer<'a> {
             text_or_hex(out, value)?;
             out.push(b']');
         }
+
         write!(out, "{normal}  ")?;
         for_person(out, record, Part::Value, decoded.value_json())?;
         out.write_all(b"\n")
@@ -177,7 +184,9 @@ impl<'a> Printer<'a> {
                 Piece::Value => for_program(out, record.value, decoded.value.as_ref()),
                 Piece::Headers => {
                     for (index, (name, value)) in record.headers.pairs().enumerate() {
-                        out.extend((index > 0).then_some(b','));
+                        if index > 0 {
+                            out.push(b',');
+                        }
                         text_or_hex(out, Some(name))?;
                         out.push(b'=');
                         text_or_hex(out, value)?;
@@ -189,59 +198,59 @@ impl<'a> Printer<'a> {
     }
 
     fn json(&self, out: &mut Vec<u8>, place: Place<'_>, record: &RecordView<'_>, decoded: &Decoded) -> io::Result<()> {
-        // The characters of a topic name need no escaping.
-        let Place { topic, partition, offset } = place;
-        write!(out, r#"{{"topic":"{topic}","partition":{partition},"offset":{offset},"timestamp":{}"#, record.time_ms)?;
-        self.part(out, b",\"key", record.key, decoded.key.as_ref())?;
-        self.part(out, b",\"value", record.value, decoded.value.as_ref())?;
-        out.write_all(b",\"headers\":[")?;
-        for (index, (name, value)) in record.headers.pairs().enumerate() {
-            self.member(out, if index == 0 { b"{\"key" } else { b",{\"key" }, Some(name))?;
-            self.member(out, b",\"value", value)?;
-            out.push(b'}');
-        }
-        out.write_all(b"]}\n")
+        let mut object = JsonObject::begin(out)?;
+        object.put("topic", place.topic)?;
+        object.put("partition", place.partition)?;
+        object.put("offset", place.offset)?;
+        object.put("timestamp", record.time_ms)?;
+        self.part(&mut object, "key", record.key, decoded.key.as_ref())?;
+        self.part(&mut object, "value", record.value, decoded.value.as_ref())?;
+        object.put_objects("headers", record.headers.pairs(), |header, (name, value)| {
+            self.member(header, "key", Some(name))?;
+            self.member(header, "value", value)
+        })?;
+        object.end()?;
+        out.write_all(b"\n")
     }
 
     /// Like [`Printer::member`], for a key or a value. A decoded one gets other names, which `produce --json` rejects.
     /// Otherwise it would store the JSON in place of the original bytes.
-    fn part(&self, out: &mut Vec<u8>, opening: &[u8], bytes: Option<&[u8]>, field: Option<&Field>) -> io::Result<()> {
-        let Some(Field { id, json, message_type }) = field else { return self.member(out, opening, bytes) };
-        out.write_all(opening)?;
+    fn part(
+        &self,
+        object: &mut JsonObject<'_>,
+        name: &str,
+        bytes: Option<&[u8]>,
+        field: Option<&Field>,
+    ) -> io::Result<()> {
+        let Some(Field { id, json, message_type }) = field else { return self.member(object, name, bytes) };
+
         match id {
-            SchemaId::Number(_) => write!(out, r#"_schema_id":{id}"#)?,
-            SchemaId::Guid(_) => write!(out, r#"_schema_id":"{id}""#)?,
+            SchemaId::Number(number) => object.put(format_args!("{name}_schema_id"), number)?,
+            SchemaId::Guid(_) => object.put(format_args!("{name}_schema_id"), format_args!("{id}"))?,
         }
-        if let Some(name) = message_type {
-            out.write_all(opening)?;
-            write!(out, r#"_type":{}"#, serde_json::Value::from(name.as_str()))?;
+        if let Some(message_type) = message_type {
+            object.put(format_args!("{name}_type"), message_type)?;
         }
-        out.write_all(opening)?;
         match json {
-            Some(json) => write!(out, r#"_json":{json}"#),
-            None => base64_member(out, bytes.unwrap_or_default()),
+            Some(json) => object.put_json(format_args!("{name}_json"), json),
+            None => base64_member(object, name, bytes.unwrap_or_default()),
         }
     }
 
-    /// Writes `opening`, which ends within the name of a JSON member, and then the rest of that member.
-    fn member(&self, out: &mut Vec<u8>, opening: &[u8], bytes: Option<&[u8]>) -> io::Result<()> {
-        out.write_all(opening)?;
-        let Some(bytes) = bytes else { return out.write_all(b"\":null") };
+    /// Adds `bytes` to `object` as text if possible, and otherwise in base64.
+    fn member(&self, object: &mut JsonObject<'_>, name: &str, bytes: Option<&[u8]>) -> io::Result<()> {
+        let Some(bytes) = bytes else { return object.put(name, serde_json::Value::Null) };
         // JSON escapes only the control characters below U+0020, but terminals also obey the others.
         let is_safe = |text: &&str| !self.is_terminal || !text.chars().any(|char| char > ' ' && char.is_control());
-        if let Some(text) = std::str::from_utf8(bytes).ok().filter(is_safe) {
-            out.write_all(b"\":")?;
-            return Ok(serde_json::to_writer(out, text)?);
+        match std::str::from_utf8(bytes).ok().filter(is_safe) {
+            Some(text) => object.put(name, text),
+            None => base64_member(object, name, bytes),
         }
-        base64_member(out, bytes)
     }
 }
 
-fn base64_member(out: &mut Vec<u8>, bytes: &[u8]) -> io::Result<()> {
-    out.write_all(b"_base64\":\"")?;
-    let mut encoder = EncoderWriter::new(out, &STANDARD);
-    encoder.write_all(bytes)?;
-    encoder.finish()?.write_all(b"\"")
+fn base64_member(object: &mut JsonObject<'_>, name: &str, bytes: &[u8]) -> io::Result<()> {
+    object.put(format_args!("{name}_base64"), format_args!("{}", Base64Display::new(bytes, &STANDARD)))
 }
 
 /// Writes a key or a value for a pipe. Null is empty.
