@@ -67,7 +67,8 @@ pub(crate) fn show_size(bytes: u64) -> String {
 pub(crate) fn show_duration(duration: Duration) -> String {
     // humantime would print 90 days as months of 30.44 days.
     const UNITS: [(&str, u128); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-    let (mut text, mut rest) = (String::new(), duration.as_millis());
+    let mut text = String::new();
+    let mut rest = duration.as_millis();
     for (unit, millis) in UNITS {
         if rest >= millis {
             text += &format!("{}{unit}", rest / millis);

@@ -124,9 +124,11 @@ impl Connection {
 
     /// Asks the node whether it serves requests. Returns `None` if the user may not know.
     fn is_ready(&mut self, timeout: Duration) -> Result<Option<bool>, ClientError> {
-        let (mut request, mut input) = (Vec::new(), ReadBuffer::new(16 << 10));
+        let mut request = Vec::new();
+        let mut input = ReadBuffer::new(16 << 10);
         Request::Metrics.encode(&mut request);
         self.write_all(&mut [IoSlice::new(&request)], None, timeout)?;
+
         let body_bytes = self.read_frame(&mut input, timeout)?;
         let body = &input.filled()[PREFIX_BYTES..][..body_bytes];
         if matches!(Reply::parse(body), Ok(Reply::Err { code: ErrorCode::Forbidden, .. })) {

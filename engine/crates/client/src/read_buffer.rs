@@ -32,7 +32,8 @@ impl ReadBuffer {
         debug_assert!(bytes <= self.end - self.start, "only what was read can be consumed");
         self.start += bytes;
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         }
     }
 
@@ -46,7 +47,8 @@ impl ReadBuffer {
     pub(crate) fn space(&mut self) -> &mut [u8] {
         if self.bytes.len() - self.end < self.min_space_bytes {
             self.bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
             let wanted = self.end + self.min_space_bytes;
             if self.bytes.len() < wanted {
                 self.bytes.resize(wanted, 0);

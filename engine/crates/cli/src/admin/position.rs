@@ -40,6 +40,7 @@ impl Selection {
         let mut offsets = |timestamp| -> Result<Vec<u64>, KafkaError> {
             Ok(cluster.offsets(topic, &partitions, timestamp)?.into_iter().map(|offset| offset as u64).collect())
         };
+
         let offsets = match position {
             Position::First => offsets(EARLIEST)?,
             Position::Last => offsets(LATEST)?,
@@ -51,7 +52,8 @@ impl Selection {
                 )));
             }
             Position::Offset(offset) => {
-                let (first, end) = (offsets(EARLIEST)?[0], offsets(LATEST)?[0]);
+                let first = offsets(EARLIEST)?[0];
+                let end = offsets(LATEST)?[0];
                 if offset > end {
                     return Err(Failure::Refused(format!(
                         "{flag}: offset {offset} is beyond the end of `{self}`; give an offset from {first} to {end}"

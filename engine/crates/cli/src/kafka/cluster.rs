@@ -180,6 +180,7 @@ impl Cluster {
     ) -> Result<BTreeMap<&'a str, Vec<i64>>, KafkaError> {
         let names: Vec<&str> = wanted.keys().copied().collect();
         let ask = |index| ListOffsetsPartition::default().with_partition_index(index).with_timestamp(timestamp);
+
         let mut found = BTreeMap::new();
         self.retry(|cluster| {
             let mut requests = SmallMap::<i32, Vec<ListOffsetsTopic>>::new();
@@ -190,6 +191,7 @@ impl Cluster {
                     requests.entry(leader).or_default().push(asked.with_partitions(led.into_iter().map(ask).collect()));
                 }
             }
+
             for (leader, topics) in requests {
                 let request = ListOffsetsRequest::default()
                     .with_replica_id((-1).into())
@@ -206,6 +208,7 @@ impl Cluster {
             }
             Ok(())
         })?;
+
         let offset = |topic: &'a str, partition: i32| {
             let offset = found.get(&(topic, partition)).filter(|&&offset| offset >= 0 || timestamp >= 0);
             offset.copied().ok_or_else(|| KafkaError::NoLeader { topic: topic.into(), partition })

@@ -204,10 +204,12 @@ impl Connection {
             // Later versions have only the list of keys.
             version = version.min(BATCHED_LOOKUP - 1);
         }
+
         // A salted password is enough to log in.
         if R::KEY == ApiKey::AlterUserScramCredentials as i16 && self.stream.is_confidential().is_ok_and(|is| !is) {
             return Err(KafkaError::Security(format!("changing users through {} needs TLS{ADD_TLS}", self.addr)));
         }
+
         let frame = self.encode(request, version)?;
         let is_quick = QUICK.iter().any(|&key| key as i16 == R::KEY);
         let mut body = self.exchange(&frame, is_quick, config).map_err(|error| {
@@ -222,6 +224,7 @@ impl Connection {
             };
             KafkaError::Connection { addr: self.addr.clone(), error }
         })?;
+
         let invalid = |cause: String| {
             KafkaError::Protocol(format!("invalid response from {}: {cause}; check that it is a broker", self.addr))
         };
@@ -268,7 +271,8 @@ impl Connection {
     /// Returns the first byte of a response that may take long. A frozen node keeps its connections open, so only a
     /// probe tells it from a slow one before the request timeout.
     fn await_response(&mut self, config: &ClientConfig) -> io::Result<u8> {
-        let (started, mut first) = (Instant::now(), [0]);
+        let started = Instant::now();
+        let mut first = [0];
         self.stream.socket().set_read_timeout(Some(PROBE_INTERVAL.min(config.request_timeout)))?;
         while let Err(error) = self.stream.read_exact(&mut first) {
             if !is_timeout(&error) || started.elapsed() >= config.request_timeout {

@@ -40,13 +40,15 @@ pub(crate) struct Output {
 
 impl Output {
     pub(crate) fn new(json: bool, raw: bool, color: ColorChoice) -> Self {
-        let (stdout_is_terminal, stderr_is_terminal) = (io::stdout().is_terminal(), io::stderr().is_terminal());
+        let stdout_is_terminal = io::stdout().is_terminal();
+        let stderr_is_terminal = io::stderr().is_terminal();
         let style = match (json, raw) {
             (true, _) => Style::Json,
             (_, true) => Style::Raw,
             _ if stdout_is_terminal => Style::Escaped,
             _ => Style::Lines,
         };
+
         let wanted = |is_terminal: bool| match color {
             ColorChoice::Always => true,
             ColorChoice::Never => false,

@@ -142,6 +142,7 @@ impl ConsumeArgs {
         if self.topic.len() > 1 && (self.share.is_some() || self.remote.is_some()) {
             return Err(Failure::Usage("--share and --remote read one topic; give only one".into()));
         }
+
         let address = self.schema_registry.as_deref().filter(|address| !address.is_empty());
         let schemas = address.map(|address| SchemaDecoder::open(address, &session.output)).transpose()?;
         if let Some(group) = &self.share {
@@ -153,11 +154,13 @@ impl ConsumeArgs {
             return ShareConsumer { topic, group, records_max: self.count, follow: self.follow, printer, schemas }
                 .run(session);
         }
+
         let Some(url) = &self.remote else {
             let mut cluster = Cluster::connect(&session.config)?;
             let topics = self.topics(&mut cluster)?;
             return self.print(session, &Origin::all_in(cluster, topics), schemas);
         };
+
         let catalog = Catalog::open(url, ReadOptions { accepts_loss: self.accept_loss, before_loss: false })?;
         let topic = catalog.select(&self.topic, &session.output)?.remove(0);
         let origin = Origin::Bucket(Arc::clone(&topic));
@@ -223,6 +226,7 @@ impl ConsumeArgs {
     fn print(&self, session: &Session, origins: &[Origin], schemas: Option<SchemaDecoder>) -> Result<(), Failure> {
         let selection = origins.iter().map(|origin| Ok((origin, self.ranges(origin)?)));
         let mut selection: Selection<'_> = selection.collect::<Result<_, Failure>>()?;
+
         let [key, text] = [&self.key, &self.grep].map(|text| text.as_ref().map(|text| text.as_encoded_bytes()));
         let options = Options {
             group: self.group.as_deref(),
@@ -237,6 +241,7 @@ impl ConsumeArgs {
             printer.name_topic();
         }
         let mut consumer = Consumer::new(session, printer, options);
+
         if let Some(last) = self.last {
             consumer.print_last(last, &selection)?;
         }
@@ -249,6 +254,7 @@ impl ConsumeArgs {
             }
         }
         consumer.print_ranges(selection)?;
+
         let skipped = consumer.skipped();
         if skipped.undecoded > 0 && !consumer.should_stop() {
             let records = count(skipped.undecoded, "record");

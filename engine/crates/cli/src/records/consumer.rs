@@ -94,24 +94,27 @@ impl<'a> Consumer<'a> {
         let readers_max = if is_endless { selection.len() } else { 1 };
         let mut waiting = selection.into_iter().filter(|(_, ranges)| !ranges.values().all(std::ops::Range::is_empty));
         let mut readers = VecDeque::new();
+
         let mut stdout = io::stdout().lock();
         let mut out = Vec::new();
         let idle_timeout = self.options.idle_timeout.unwrap_or(Duration::MAX);
         let mut idle_since = Instant::now();
         while !self.should_stop() && idle_since.elapsed() < idle_timeout {
             for (origin, ranges) in waiting.by_ref().take(readers_max - readers.len()) {
-                readers
-                    .push_back((origin, origin.read(&self.session.config, ranges, self.options.reads_new_partitions)));
+                let reader = origin.read(&self.session.config, ranges, self.options.reads_new_partitions);
+                readers.push_back((origin, reader));
             }
             let Some((origin, reader)) = readers.pop_front() else { break };
             let event = if readers.is_empty() { reader.next_event() } else { reader.next_event_within(TURN_WAIT) };
             let Some(event) = event? else { continue };
             readers.push_back((origin, reader));
+
             let topic = origin.name();
             let chunks = match event {
                 Event::Chunks(chunks) => chunks,
                 Event::Deleted { partition, offsets } => {
-                    let (first, last) = (offsets.start, offsets.end - 1);
+                    let first = offsets.start;
+                    let last = offsets.end - 1;
                     self.session.output.note(&format!(
                         "offsets {first} to {last} of partition {partition} were deleted from `{topic}`; skipping them"
                     ));
@@ -122,6 +125,7 @@ impl<'a> Consumer<'a> {
                     continue;
                 }
             };
+
             // A search may never write again, and so would not notice the closed pipe.
             if (chunks.is_empty() || self.options.filter.is_some()) && is_stdout_closed() {
                 return Err(Failure::Output(io::ErrorKind::BrokenPipe.into()));
@@ -129,6 +133,7 @@ impl<'a> Consumer<'a> {
             if chunks.is_empty() {
                 continue;
             }
+
             let mut printed = Offsets::new();
             let formatted = chunks.iter().try_for_each(|chunk| {
                 let mut next = chunk.offsets.end;
@@ -150,6 +155,7 @@ impl<'a> Consumer<'a> {
                 printed.insert(chunk.partition, Committed { offset: next, ..Committed::default() });
                 Ok::<(), Failure>(())
             });
+
             if matches!(formatted, Err(Failure::Output(_))) {
                 return formatted;
             }
@@ -197,7 +203,8 @@ impl<'a> Consumer<'a> {
             for (partition, range) in &mut ranges {
                 let floor = stored[partition].start;
                 if found.get(partition).copied().unwrap_or(0) < count && range.start > floor {
-                    (range.start, is_complete) = (widen(range.start, range.end, floor), false);
+                    range.start = widen(range.start, range.end, floor);
+                    is_complete = false;
                 }
             }
             if is_complete || self.should_stop() {
@@ -215,7 +222,9 @@ impl<'a> Consumer<'a> {
     ) -> Result<(Newest<'o>, BTreeMap<i32, usize>), Failure> {
         let topic = origin.name();
         let reader = origin.read(&self.session.config, ranges, false);
-        let (mut newest, mut found, mut times) = (Newest::new(), BTreeMap::new(), BTreeMap::new());
+        let mut newest = Newest::new();
+        let mut found = BTreeMap::new();
+        let mut times = BTreeMap::new();
         while let Some(event) = reader.next_event()?.filter(|_| !self.should_stop()) {
             let Event::Chunks(chunks) = event else { continue };
             for chunk in &chunks {
@@ -225,7 +234,9 @@ impl<'a> Consumer<'a> {
                     let place = Place { topic, partition: chunk.partition, offset };
                     let Some(decoded) = self.options.select(place, record, &mut self.skipped) else { return Ok(()) };
                     // A partition stays in the order of its offsets even if its timestamps go backwards.
-                    (*found, *time_ms) = (*found + 1, record.time_ms.max(*time_ms));
+                    *found += 1;
+                    *time_ms = record.time_ms.max(*time_ms);
+
                     let mut text = Vec::new();
                     self.printer.print(&mut text, place, record, &decoded)?;
                     newest.insert((*time_ms, place), text);

@@ -89,11 +89,13 @@ impl ProduceArgs {
             let partitions = output::count(cluster.auto_create(&self.topic)?.partitions.len() as u64, "partition");
             session.output.note(&format!("created `{}` with {partitions}", self.topic));
         }
+
         let mut producer = Producer::new(&mut cluster, &self.topic)?;
         producer.compressor = self.compression.as_deref().and_then(Compressor::new);
         if let Some(partition) = self.partition {
             producer.check_partition(partition)?;
         }
+
         let mut buffer = Vec::new();
         let template = RecordView {
             time_ms: now_ms(),
@@ -101,6 +103,7 @@ impl ProduceArgs {
             value: self.value.as_deref().map(std::ffi::OsStr::as_encoded_bytes),
             headers: Headers::encode(self.headers(), &mut buffer),
         };
+
         if self.reads_stdin() && io::stdin().is_terminal() {
             session.output.note("reading records from the terminal; Ctrl-D ends the input");
         }
@@ -111,6 +114,7 @@ impl ProduceArgs {
         };
         // The records before an invalid line are sent, so that the user can continue from that line.
         let result = producer.flush().map_err(Failure::from).and(result);
+
         let records = output::count(producer.acknowledged, "record");
         if let Err(failure) = result {
             let outcome = if producer.has_failed { "acknowledged, and more may be stored" } else { "produced" };
@@ -120,10 +124,13 @@ impl ProduceArgs {
                 failure
             });
         }
+
         let mut fields = json!({ "topic": self.topic, "records": producer.acknowledged });
         let mut message = format!("produced {records}");
-        if let (1, (partition, offset @ 0..)) = (producer.acknowledged, producer.last_batch) {
-            (fields["partition"], fields["offset"]) = (partition.into(), offset.into());
+        let (partition, offset) = producer.last_batch;
+        if producer.acknowledged == 1 && offset >= 0 {
+            fields["partition"] = partition.into();
+            fields["offset"] = offset.into();
             message += &format!(" to partition {partition} at offset {offset}");
         }
         Ok(session.output.done(fields, &message)?)
@@ -161,7 +168,8 @@ impl ProduceArgs {
             if line.trim_ascii().is_empty() {
                 return Ok(());
             }
-            let (parsed, mut buffer) = (parse_json(line).map_err(Failure::Refused)?, Vec::new());
+            let parsed = parse_json(line).map_err(Failure::Refused)?;
+            let mut buffer = Vec::new();
             let headers = parsed.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
             let record = RecordView {
                 time_ms: parsed.time_ms.unwrap_or(template.time_ms),
@@ -172,6 +180,7 @@ impl ProduceArgs {
             // The old partition does not belong to a new key.
             return producer.push(self.partition.or(parsed.partition.filter(|_| self.key.is_none())), &record);
         }
+
         let Some(separator) = &self.key_separator else {
             return producer.push(self.partition, &RecordView { value: Some(line), ..template });
         };
@@ -272,7 +281,9 @@ impl<'a> Producer<'a> {
         if pending.is_empty() {
             return Ok(());
         }
-        (self.pending_bytes, self.deadline, self.turn) = (0, None, self.turn.wrapping_add(1));
+        self.pending_bytes = 0;
+        self.deadline = None;
+        self.turn = self.turn.wrapping_add(1);
         let batches = pending.iter().map(|(&partition, batch)| {
             let mut batch = batch.finish(self.id, self.epoch, self.sequences[partition as usize]);
             if let Some(compressor) = &mut self.compressor {
@@ -283,7 +294,8 @@ impl<'a> Producer<'a> {
         let result = self.writer.send(batches.collect_ordered(), |partition, offset| {
             let count = pending[&partition].count();
             self.sequences[partition as usize] += count;
-            (self.acknowledged, self.last_batch) = (self.acknowledged + count, (partition, offset));
+            self.acknowledged += count;
+            self.last_batch = (partition, offset);
         });
         self.has_failed = result.is_err();
         result

@@ -126,7 +126,8 @@ impl Reader {
         new_partitions: bool,
     ) -> Self {
         let (events, receiver) = sync_channel(QUEUE_LENGTH);
-        let (config, topic) = (config.clone(), topic.clone());
+        let config = config.clone();
+        let topic = topic.clone();
         // The thread ends at its next event after the reader is dropped.
         std::thread::spawn(move || {
             let result = Cluster::connect(&config).map_err(Failure::from).and_then(|cluster| {
@@ -201,13 +202,18 @@ impl Fetcher<'_> {
     fn run(mut self, timeout: Duration) -> Result<(), Failure> {
         let is_endless = self.ranges.values().any(|range| range.end == ENDLESS);
         let timeout = if is_endless { Duration::MAX } else { timeout };
-        let (mut backoff, mut refreshed, mut healthy) = (Backoff::new(timeout), Instant::now(), Some(Instant::now()));
-        let (mut is_busy, mut has_failed) = (true, false);
+
+        let mut backoff = Backoff::new(timeout);
+        let mut refreshed = Instant::now();
+        let mut healthy = Some(Instant::now());
+        let mut is_busy = true;
+        let mut has_failed = false;
         loop {
             self.ranges.retain(|_, range| !range.is_empty());
             if self.is_abandoned {
                 return Ok(());
             }
+
             let mut round = Round::default();
             // The last refresh confirms that all records came from the same topic.
             if has_failed || self.ranges.is_empty() || refreshed.elapsed() >= METADATA_INTERVAL {
@@ -220,13 +226,16 @@ impl Fetcher<'_> {
                 }
                 self.fetch_all(if is_busy { Duration::ZERO } else { ROUND_WAIT }, &mut round)?;
             }
-            (is_busy, has_failed) = (round.has_records, round.error.is_some());
+
+            is_busy = round.has_records;
+            has_failed = round.error.is_some();
             if let Some(error) = round.error.filter(|_| !is_busy) {
                 let is_news = is_endless && healthy.take_if(|since| since.elapsed() > QUIET_OUTAGE).is_some();
                 self.send(if is_news { Event::Outage(error.to_string()) } else { Event::Chunks(Vec::new()) });
                 backoff.wait(error)?;
             } else {
-                (backoff, healthy) = (Backoff::new(timeout), Some(Instant::now()));
+                backoff = Backoff::new(timeout);
+                healthy = Some(Instant::now());
             }
         }
     }
@@ -261,6 +270,7 @@ impl Fetcher<'_> {
             let wanted = FetchPartition::default().with_partition(partition).with_fetch_offset(range.start);
             by_leader.entry(leader).or_default().push(wanted.with_partition_max_bytes(FETCH_BYTES));
         }
+
         let wait_ms = wait.as_millis().div_ceil(by_leader.len().max(1) as u128) as i32;
         self.rounds += 1;
         for (leader, mut partitions) in by_leader {
@@ -309,8 +319,10 @@ impl Fetcher<'_> {
             let message = format!("failed to read offset {} of partition {partition} of `{}`", range.start, self.name);
             check(data.error_code, Some(&message))?;
         }
+
         let records = data.records.unwrap_or_default();
-        let (mut bytes, mut next) = (0, range.start);
+        let mut bytes = 0;
+        let mut next = range.start;
         for (header, batch) in batches(&records) {
             if next >= range.end {
                 break;
@@ -322,8 +334,10 @@ impl Fetcher<'_> {
                 }
                 return Err(bad_batch(partition, &header, "has a checksum mismatch"));
             }
-            (bytes, next) = (bytes + batch.len(), end_of(&header).clamp(next, range.end));
+            bytes += batch.len();
+            next = end_of(&header).clamp(next, range.end);
         }
+
         if next > range.start {
             let batches = committed(records.slice(..bytes), data.aborted_transactions.unwrap_or_default());
             chunks.push(Chunk { partition, offsets: range.start..next, batches });
@@ -341,10 +355,12 @@ pub(super) fn committed(records: Bytes, mut aborted: Vec<AbortedTransaction>) ->
     if aborted.is_empty() && !batches(&records).any(|(header, _)| header.is_control()) {
         return records;
     }
+
     aborted.sort_by_key(|transaction| transaction.first_offset);
     let mut aborted = aborted.into_iter().peekable();
     // The producers whose current transaction is aborted.
-    let (mut aborting, mut kept) = (BTreeSet::new(), Vec::with_capacity(records.len()));
+    let mut aborting = BTreeSet::new();
+    let mut kept = Vec::with_capacity(records.len());
     for (header, batch) in batches(&records) {
         while let Some(transaction) = aborted.next_if(|transaction| transaction.first_offset < end_of(&header)) {
             aborting.insert(transaction.producer_id.0);

@@ -114,11 +114,14 @@ impl Selection {
         if self.resources().is_empty() {
             return refuse("an ACL needs a resource; add --topic, --group, --transactional-id or --cluster");
         }
+
         let hosts = if self.host.is_empty() { vec![WILDCARD.into()] } else { self.host.clone() };
         let mut acls = BTreeSet::new();
         for resource in self.resources() {
-            let (resource_type, name) = (resource.resource_type(), resource.name());
-            let (operations, valid) = (self.operations(resource_type), resource_type.operations());
+            let resource_type = resource.resource_type();
+            let name = resource.name();
+            let operations = self.operations(resource_type);
+            let valid = resource_type.operations();
             if operations.is_empty() || operations.iter().any(|it| *it != Operation::All && !valid.contains(it)) {
                 let valid = table::list(valid);
                 return refuse(&format!("the {resource_type} `{name}` needs an --operation out of All,{valid}"));
@@ -126,6 +129,7 @@ impl Selection {
             if resource_type == ResourceType::Topic && name.contains('*') && (self.prefix || name != WILDCARD) {
                 return refuse("* matches all topics only on its own; for a prefix, omit the * and add --prefix");
             }
+
             for principal in self.principals() {
                 for host in &hosts {
                     acls.extend(operations.iter().map(|&operation| Acl {
@@ -140,18 +144,22 @@ impl Selection {
                 }
             }
         }
+
         acls.iter().try_for_each(Acl::validate).map_err(usage)?;
         Ok(acls)
     }
 
     /// Returns the existing ACLs that the options select. `pattern_type` is the filter for the names of resources.
     fn select(&self, cluster: &mut Cluster, pattern_type: i8) -> Result<BTreeSet<Acl>, Failure> {
-        let (resources, principals) = (self.resources(), self.principals());
+        let resources = self.resources();
+        let principals = self.principals();
         let is_on = |acl: &Acl, resource: &Resource<'_>| {
-            let (resource_type, resource_name) = (resource.resource_type().code(), Some(resource.name()));
+            let resource_type = resource.resource_type().code();
+            let resource_name = Some(resource.name());
             AclFilter { resource_type, resource_name, pattern_type, ..AclFilter::default() }.matches(acl)
         };
         let any_operation = self.operation.is_empty() && !self.has_shortcut();
+
         let mut acls = load(cluster)?;
         acls.retain(|acl| {
             (resources.is_empty() || resources.iter().any(|resource| is_on(acl, resource)))
@@ -267,6 +275,7 @@ fn delete(session: &Session, selection: &Selection) -> Result<(), Failure> {
     if selection.user.is_empty() && selection.resources().is_empty() {
         return Err(Failure::Usage("select the ACLs with --user or with a resource, such as --topic".into()));
     }
+
     let mut cluster = Cluster::connect(&session.config)?;
     let mut acls = selection.select(&mut cluster, selection.pattern_type().code())?;
     // Deleting a denial grants access, so a command that looks like a revocation must not do it.
@@ -275,9 +284,11 @@ fn delete(session: &Session, selection: &Selection) -> Result<(), Failure> {
         let text = "no ACL matches; see `acl list`, and add --prefix or --deny to select such ACLs";
         return Err(Failure::Refused(text.into()));
     }
+
     let number = count(acls.len() as u64, "ACL");
     print(&acls, &session.output)?;
     session.confirm(&format!("Delete {number}?"))?;
+
     // Exact filters delete only what was shown, even if an ACL has been added since.
     let filter = |acl: &Acl| {
         DeleteAclsFilter::default()

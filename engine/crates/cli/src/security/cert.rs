@@ -87,14 +87,17 @@ impl Files {
     }
 
     fn create_authority(&self, days: u16, output: &Output) -> Result<(), Failure> {
-        let (paths, password) = (self.authority(), self.dir.join(ADMIN_PASSWORD_FILE));
+        let paths = self.authority();
+        let password = self.dir.join(ADMIN_PASSWORD_FILE);
         if let Some(found) = [&paths.key, &paths.certificate, &password].into_iter().find(|path| exists(path)) {
             return Err(Failure::Refused(format!(
                 "{} already exists, and a CA is never replaced; use it with `cert node`, or choose another --dir",
                 found.display()
             )));
         }
-        let (authority, admin) = (Authority::new(valid_for(days))?, Password::random()?);
+
+        let authority = Authority::new(valid_for(days))?;
+        let admin = Password::random()?;
         create_private_dir(&self.dir)?;
         // Only one of two simultaneous commands can create this file, so the other one leaves the CA alone.
         let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&password);
@@ -102,7 +105,9 @@ impl Files {
             .and_then(|mut file| file.write_all(&[admin.expose(), b"\n"].concat()).and_then(|()| file.sync_all()));
         written.map_err(|error| file_error(&password, error))?;
         authority.own().write(&paths)?;
-        let (dir, key) = (self.dir.display(), paths.key.display());
+
+        let dir = self.dir.display();
+        let key = paths.key.display();
         let message = format!(
             "created a CA and the password of admin in {dir}\n\
              {key} gives full control of the cluster. Keep it safe, and do not copy it to the nodes.\n\
@@ -117,7 +122,8 @@ impl Files {
 impl Request {
     /// Loads the CA, after checking that `--renew` is given exactly if `certificate` exists.
     fn prepare(&self, certificate: &Path) -> Result<Authority, Failure> {
-        let (paths, certificate_name) = (self.files.authority(), certificate.display());
+        let paths = self.files.authority();
+        let certificate_name = certificate.display();
         let problem = match (exists(certificate), self.renew) {
             _ if !exists(&paths.key) => {
                 format!("there is no CA in {}; check --dir, or create one with `cert ca`", self.files.dir.display())
@@ -152,13 +158,16 @@ impl Request {
     }
 
     fn issue_client(&self, output: &Output) -> Result<(), Failure> {
-        let (dir, name) = (self.files.dir.join("clients"), &self.name);
+        let dir = self.files.dir.join("clients");
+        let name = &self.name;
         let paths = KeyPairPaths { certificate: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}.key")) };
         let issued = self.prepare(&paths.certificate)?.issue_client(name, valid_for(self.days)).map_err(usage)?;
         create_private_dir(&dir)?;
         issued.write(&paths)?;
-        let (certificate, key, ca) =
-            (shown(&paths.certificate), shown(&paths.key), shown(&self.files.dir.join(CA_FILE)));
+
+        let certificate = shown(&paths.certificate);
+        let key = shown(&paths.key);
+        let ca = shown(&self.files.dir.join(CA_FILE));
         let message = format!(
             "wrote {certificate} and {key}\n\
              It needs a listener with auth=cert, and ca.pem as --client-ca. Grant access, then connect:\n  \

@@ -162,12 +162,14 @@ impl QuotaCommand {
             QuotaCommand::Set { owner, limits } => (owner, limits.0.clone()),
             QuotaCommand::Delete { owner, limits } => (owner, limits.0.clone()),
         };
+
         let entity = owner.entity();
         if changes.is_empty() {
             // Name only the limits that exist, because not every kind is valid for every entity.
             let existing = cluster.retry(load)?.remove(&entity).unwrap_or_default();
             changes = existing.into_keys().map(|kind| (kind, None)).collect();
         }
+
         let operation = |&(kind, rate): &(QuotaKind, Option<u64>)| {
             OpData::default()
                 .with_key(text(kind.name()))
@@ -183,7 +185,9 @@ impl QuotaCommand {
             let response = cluster.call(To::Any, &request)?;
             response.entries.iter().try_for_each(|it| check(it.error_code, it.error_message.as_deref()))
         })?;
-        let (mut fields, mut shown) = (entity_json(&entity), Vec::new());
+
+        let mut fields = entity_json(&entity);
+        let mut shown = Vec::new();
         for (kind, rate) in changes {
             fields[kind.name()] = limit_json(kind, rate);
             shown.push(

@@ -77,7 +77,8 @@ pub(crate) struct ShellCompleter {
 impl ShellCompleter {
     pub(crate) fn new(config: &ClientConfig) -> Self {
         let mut config = config.clone();
-        (config.connect_timeout, config.request_timeout) = (LOOKUP_TIMEOUT, LOOKUP_TIMEOUT);
+        config.connect_timeout = LOOKUP_TIMEOUT;
+        config.request_timeout = LOOKUP_TIMEOUT;
         let mut grammar = ShellLine::command();
         grammar.build();
         let session = Session::new(config, Output::new(false, false, ColorChoice::Never));
@@ -91,14 +92,18 @@ impl ShellCompleter {
             all.extend(owned(&BUILTINS));
             return all;
         }
+
         let mut rest = before.strip_prefix(&["help"]).unwrap_or(before);
         let mut command = &self.grammar;
         while command.has_subcommands() {
             let Some((name, later)) = rest.split_first() else { return subcommands(command) };
             let Some(found) = command.find_subcommand(name.to_ascii_lowercase()) else { return Vec::new() };
-            (command, rest) = (found, later);
+            command = found;
+            rest = later;
         }
-        let (mut positionals, mut awaits_value) = (0, None);
+
+        let mut positionals = 0;
+        let mut awaits_value = None;
         for earlier in rest {
             match awaits_value.take() {
                 Some(_) => {}
@@ -106,6 +111,7 @@ impl ShellCompleter {
                 None => positionals += 1,
             }
         }
+
         let repeated =
             command.get_positionals().last().filter(|arg| matches!(arg.get_action(), clap::ArgAction::Append));
         let positional = command.get_positionals().nth(positionals).or(repeated).filter(|_| !word.starts_with('-'));

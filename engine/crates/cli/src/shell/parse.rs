@@ -26,6 +26,7 @@ pub(super) fn parse(line: &str) -> Result<Line, Failure> {
     if has_auth(line) {
         return Err(Failure::Usage("the shell logs in when it starts; run `walrus-cli --user NAME`".into()));
     }
+
     let mut words = words::split(line)
         .map_err(|words::OpenQuote(quote)| Failure::Usage(format!("the quote {quote} is not closed")))?;
     let Some(first) = words.first_mut() else {
@@ -34,6 +35,7 @@ pub(super) fn parse(line: &str) -> Result<Line, Failure> {
     if first.starts_with('#') {
         return Ok(Line::Nothing);
     }
+
     first.make_ascii_lowercase();
     let translated = habits::translate(words.into_iter().map(Into::into).collect());
     let mut words: Vec<String> = translated.iter().map(|word| word.to_string_lossy().into_owned()).collect();
@@ -55,6 +57,7 @@ pub(super) fn parse(line: &str) -> Result<Line, Failure> {
         "leave" if words.len() == 3 && words[2] == "lost" => words[2].insert_str(0, "--"),
         _ => {}
     }
+
     let grammar = ShellLine::command();
     let Some(command) = grammar.find_subcommand(&name) else {
         return Err(Failure::Usage(format!("there is no command `{name}`; `help` lists them")));

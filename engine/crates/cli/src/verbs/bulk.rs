@@ -78,6 +78,7 @@ pub(crate) fn send_lines(config: &ClientConfig, verb: Verb, topic: &str, input: 
             break;
         }
         let chunk_bytes = chunk.len();
+
         upload.reconnect_if_closed()?;
         let mut lines = chunk.split_inclusive(|&byte| byte == b'\n');
         if !partial_line.is_empty() {
@@ -95,12 +96,14 @@ pub(crate) fn send_lines(config: &ClientConfig, verb: Verb, topic: &str, input: 
         }
         input.consume(chunk_bytes);
         upload.drain()?;
+
         if partial_line.len() > CLIENT_FRAME_BYTES_MAX {
             // No broker accepts a record this large. Send it now to get the error, instead of buffering to the end of
             // the line.
             break;
         }
     }
+
     if !partial_line.is_empty() {
         upload.reconnect_if_closed()?;
         upload.push(&partial_line)?;
@@ -195,6 +198,7 @@ impl<'a> Upload<'a> {
         self.push_batch()?;
         let flushed = self.pipeline.flush();
         self.check(flushed)?;
+
         while self.pipeline.in_flight() > 0 {
             let Upload { pipeline, request_lines, answered, stored, rejection, .. } = self;
             let mut lines_of = |requests: u64| match request_lines.len() {
@@ -219,6 +223,7 @@ impl<'a> Upload<'a> {
             }
             self.progress.show(self.stored);
         }
+
         self.take_rejection().map_or(Ok(()), |error| {
             self.progress.clear();
             Err(error)

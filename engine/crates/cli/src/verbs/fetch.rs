@@ -39,11 +39,13 @@ impl Session {
         self.interrupted.store(false, Ordering::Relaxed);
         let (offset, end) = self.resolve_offset(topic, offset)?;
         let mut left = max_records.unwrap_or(u64::MAX);
-        let (mut expected, mut gaps) = (offset, Gaps::default());
+        let mut expected = offset;
+        let mut gaps = Gaps::default();
         let wait = if follow { Duration::from_millis(250) } else { Duration::ZERO };
         let config = ReaderConfig { offset, max_records: left, wait, ..ReaderConfig::default() };
         let mut reader = Reader::open(self.config.clone(), topic, config)?;
         let mut out = BufWriter::with_capacity(256 << 10, io::stdout().lock());
+
         while left > 0 && !self.interrupted.load(Ordering::Relaxed) {
             let batch = match reader.next_batch() {
                 // The reader's position is unchanged, so retrying skips nothing.
@@ -58,6 +60,7 @@ impl Session {
             if batch.next_offset <= expected && !follow {
                 break;
             }
+
             let first = batch.first_offset();
             if first > expected {
                 self.report_gaps(topic, expected..first, &mut gaps);
@@ -67,6 +70,7 @@ impl Session {
             }
             left = left.saturating_sub(batch.records.len());
             expected = batch.next_offset;
+
             // Stop at the original end, or a busy partition would be read forever.
             if !follow && end.is_some_and(|end| expected >= end) {
                 break;
@@ -86,15 +90,18 @@ impl Session {
     fn report_gaps(&mut self, topic: &str, skipped: Range<u64>, gaps: &mut Gaps) {
         if gaps.next_offset < skipped.end {
             let Some(current) = self.state(topic).ok().and_then(|state| serde_json::from_value(state).ok()) else {
-                let (from, next) = (skipped.start, skipped.end);
+                let from = skipped.start;
+                let next = skipped.end;
                 let text =
                     format!("skipped from offset {from} to {next}; the records may be lost, aborted or compacted");
                 return self.output.note(&text);
             };
             *gaps = current;
         }
+
         for gap in gaps.possible_loss.iter().filter(|gap| gap.from.0 < skipped.end && gap.next.0 > skipped.start) {
-            let (from, next) = (gap.from.0.max(skipped.start), gap.next);
+            let from = gap.from.0.max(skipped.start);
+            let next = gap.next;
             self.output.note(&format!("records from offset {from} on may be lost; the next one is at offset {next}"));
         }
     }

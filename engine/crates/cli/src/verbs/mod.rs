@@ -6,6 +6,7 @@ mod fetch;
 mod queue;
 
 use std::io::{self, Write};
+use std::path::Path;
 use std::time::Instant;
 
 use serde_json::{Value, json};
@@ -28,16 +29,10 @@ impl Session {
         if matches!(command, VerbCommand::Ping | VerbCommand::Topics) {
             foreign::check_before_short_request(&self.config)?;
         }
+
         match command {
             VerbCommand::Register { topic, settings } => self.register(topic, settings),
-            VerbCommand::Put { topic, file: Some(path), .. } => {
-                let file_error = |error| Failure::File { path: path.display().to_string(), error };
-                if std::fs::metadata(path).map_err(file_error)?.len() > u64::from(u32::MAX) {
-                    return Err(Failure::Usage(format!("{}: a record must be smaller than 4 GiB", path.display())));
-                }
-                let payload = std::fs::read(path).map_err(file_error)?;
-                self.put(topic, &payload)
-            }
+            VerbCommand::Put { topic, file: Some(path), .. } => self.put_file(topic, path),
             VerbCommand::Put { topic, payload, .. } if payload == &["-"] => self.bulk(Verb::Put, topic),
             VerbCommand::Put { topic, payload, .. } => self.put(topic, payload.join(" ").as_bytes()),
             VerbCommand::Get { topic, group } => self.get(topic, group.as_deref()),
@@ -74,16 +69,7 @@ impl Session {
                 self.client()?.delete_group(topic, group)?;
                 Ok(self.output.done(json!({ "topic": topic, "group": group }), "")?)
             }
-            VerbCommand::Topics => {
-                let mut rows: Value = serde_json::from_str(self.client()?.topics()?).unwrap_or_default();
-                // These fields do not fit into a table. `state` and `groups` show them.
-                for row in rows.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
-                    row.retain(|name, _| {
-                        self.output.is_json() || !matches!(name.as_str(), "cursors" | "possible_loss")
-                    });
-                }
-                self.list(&rows.to_string(), "no topics yet; `register <topic>` creates one")
-            }
+            VerbCommand::Topics => self.list_topics(),
             VerbCommand::Delete { topic } => admin::topic::delete(self, topic),
             VerbCommand::Leave { node_id, lost } => {
                 admin::cluster::start_removal(self, *node_id, *lost)?;
@@ -91,6 +77,24 @@ impl Session {
             }
             VerbCommand::Ping => self.ping(),
         }
+    }
+
+    fn put_file(&mut self, topic: &str, path: &Path) -> Result<(), Failure> {
+        let file_error = |error| Failure::File { path: path.display().to_string(), error };
+        if std::fs::metadata(path).map_err(file_error)?.len() > u64::from(u32::MAX) {
+            return Err(Failure::Usage(format!("{}: a record must be smaller than 4 GiB", path.display())));
+        }
+        let payload = std::fs::read(path).map_err(file_error)?;
+        self.put(topic, &payload)
+    }
+
+    fn list_topics(&mut self) -> Result<(), Failure> {
+        let mut rows: Value = serde_json::from_str(self.client()?.topics()?).unwrap_or_default();
+        // These fields do not fit into a table. `state` and `groups` show them.
+        for row in rows.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+            row.retain(|name, _| self.output.is_json() || !matches!(name.as_str(), "cursors" | "possible_loss"));
+        }
+        self.list(&rows.to_string(), "no topics yet; `register <topic>` creates one")
     }
 
     fn register(&mut self, topic: &str, pairs: &[String]) -> Result<(), Failure> {
@@ -158,7 +162,8 @@ impl Session {
         let started = Instant::now();
         let stored = bulk::send_lines(&self.config, verb, topic, io::stdin().lock())?;
         let elapsed = started.elapsed();
-        let (seconds, rate) = (elapsed.as_secs_f64(), per_second(stored, elapsed));
+        let seconds = elapsed.as_secs_f64();
+        let rate = per_second(stored, elapsed);
         let message = format!("{} in {seconds:.1} s ({}/s)", count(stored, "record"), thousands(rate));
         let fields = json!({ "topic": topic, "count": stored, "seconds": seconds });
         Ok(self.output.done(fields, &message)?)

@@ -360,6 +360,7 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
     let word = std::str::from_utf8(&body[..word_bytes]).unwrap_or("");
     let verb = Verb::from_name(word).ok_or_else(|| RequestError::UnknownVerb(word.into()))?;
     let mut args = Args { verb, rest: body.get(word_bytes + 1..) };
+
     let request = match verb {
         Verb::Register => Request::Register { topic: args.name("topic")?, settings: args.settings()? },
         Verb::Get => Request::Get { topic: args.partition()?, group: args.optional_name("group")? },
@@ -415,6 +416,7 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
         // With arguments, these verbs are handled by `Request::parse` and never get here.
         Verb::Put | Verb::Append => return Err(RequestError::Usage(verb)),
     };
+
     args.end()?;
     Ok(request)
 }

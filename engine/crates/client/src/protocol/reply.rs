@@ -124,7 +124,8 @@ pub fn put_json(out: &mut impl BufMut, json: &[u8]) {
 
 /// Writes the reply to `APPEND`: `OK <first offset> <count>`.
 pub fn put_appended(out: &mut impl BufMut, first_offset: u64, count: u64) {
-    let (first_offset, count) = (Decimal::new(first_offset), Decimal::new(count));
+    let first_offset = Decimal::new(first_offset);
+    let count = Decimal::new(count);
     put_prefix(out, 4 + first_offset.as_bytes().len() + count.as_bytes().len());
     out.put_slice(b"OK ");
     out.put_slice(first_offset.as_bytes());
@@ -135,7 +136,8 @@ pub fn put_appended(out: &mut impl BufMut, first_offset: u64, count: u64) {
 /// Writes the start of the reply to `FETCH`, `OK <next offset> <count>\n`. The caller must then write `records_bytes`
 /// bytes of records, in the same encoding as the store's.
 pub fn put_fetched_head(out: &mut impl BufMut, next_offset: u64, count: u64, records_bytes: usize) {
-    let (next_offset, count) = (Decimal::new(next_offset), Decimal::new(count));
+    let next_offset = Decimal::new(next_offset);
+    let count = Decimal::new(count);
     put_prefix(out, 5 + next_offset.as_bytes().len() + count.as_bytes().len() + records_bytes);
     out.put_slice(b"OK ");
     out.put_slice(next_offset.as_bytes());

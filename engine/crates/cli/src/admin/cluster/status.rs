@@ -108,10 +108,13 @@ impl Status {
             Health::Degraded => "33;1",
             Health::Unavailable => "31;1",
         };
+
         let mut out = io::stdout();
         let health = paint(output.color_stdout(), color, self.health.name());
-        let (topics, partitions) = (count(self.topics, "topic"), count(self.partitions, "partition"));
+        let topics = count(self.topics, "topic");
+        let partitions = count(self.partitions, "partition");
         writeln!(out, "{health}: {topics}, {partitions}, feature level {}", self.level)?;
+
         for (index, Problem { severity, text, runbook, .. }) in self.details.iter().enumerate() {
             if *severity == Severity::Note {
                 writeln!(out, "  note: {text}")?;
@@ -126,9 +129,15 @@ impl Status {
                 writeln!(out, "    {}", paint(output.color_stdout(), "2", &format!("see {runbook}")))?;
             }
         }
+
         if self.nodes.is_empty() {
             return Ok(());
         }
+        writeln!(out)?;
+        self.node_table().print(output)
+    }
+
+    fn node_table(&self) -> Table {
         let mut table =
             Table::new(&[">NODE", "ADDRESS", "RACK", "STATE", ">LEADERS", ">STORED", ">FREE", "VERSION", "LEVELS", ""]);
         for node in &self.nodes {
@@ -146,8 +155,7 @@ impl Status {
                 if self.raft_leader == Some(node.id) { "voter, Raft leader" } else { role }.into(),
             ]);
         }
-        writeln!(out)?;
-        table.print(output)
+        table
     }
 }
 

@@ -39,12 +39,15 @@ fn follow<T>(
         spinner.enable_steady_tick(Duration::from_millis(100));
         spinner
     });
-    let (started, mut last_line) = (Instant::now(), None::<(Instant, String)>);
+
+    let started = Instant::now();
+    let mut last_line = None::<(Instant, String)>;
     loop {
         let progress = match poll()? {
             ControlFlow::Break(result) => return Ok(result),
             ControlFlow::Continue(progress) => progress,
         };
+
         let reason = match max_wait.filter(|limit| started.elapsed() >= *limit) {
             Some(limit) => Some(format!("not done after {} (--max-wait)", show_duration(limit))),
             None => session.interrupted.load(Ordering::Relaxed).then(|| "interrupted".into()),
@@ -54,6 +57,7 @@ fn follow<T>(
                 "{reason}: {progress}; the cluster continues, and the same command follows it again"
             )));
         }
+
         if let Some(spinner) = &spinner {
             spinner.set_message(progress);
         } else if last_line.as_ref().is_none_or(|(at, line)| at.elapsed() >= LINE_INTERVAL && *line != progress) {
@@ -78,11 +82,13 @@ pub(super) fn decommission(
     if endpoints.is_empty() {
         return Err(Failure::Refused(format!("node {node_id} is the last node of the cluster; add another one first")));
     }
+
     // The leaving node stops serving requests once it has left, so only the others can report the end.
     let mut config = session.config.clone();
     config.addr = table::list(endpoints.values().map(|endpoint| &endpoint.address));
     let mut others = Client::with_config(config)?;
     super::start_removal(session, node_id, lost)?;
+
     let mut remaining = || -> Result<ControlFlow<(), String>, Failure> {
         let membership: ClusterReport = parse_reply(others.cluster_status()?)?;
         if membership.nodes.iter().all(|member| member.node_id != node_id) {
@@ -98,6 +104,7 @@ pub(super) fn decommission(
             count(metrics.under_replicated_segments, "segment")
         )))
     };
+
     follow(session, max_wait, || match remaining() {
         // Removing the Raft leader causes an election.
         Err(Failure::Client(error)) if error.retry() != Retry::FailsAgain => {
@@ -105,6 +112,7 @@ pub(super) fn decommission(
         }
         result => result,
     })?;
+
     let message = format!("node {node_id} has left the cluster, and can be stopped");
     Ok(session.output.done(json!({ "node_id": node_id }), &message)?)
 }
@@ -125,12 +133,14 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
         if let Some(problem) = found.into_iter().find(|problem| problem.kind.node_state().is_some()) {
             return Ok(ControlFlow::Continue(problem.text));
         }
+
         let leader = all.iter().find(|(id, status)| status.raft.current_leader.map(node_of) == Some(**id));
         let Some((&leader, _)) = leader else {
             return Ok(ControlFlow::Continue("waiting for a Raft leader".into()));
         };
         let is_disabled = |id: &NodeId| all.get(id).is_some_and(|status| status.broker.balance.moves_disabled);
         let disabled: Vec<NodeId> = endpoints.keys().copied().filter(is_disabled).collect();
+
         let status = all.remove(&leader).expect("the leader was found among them");
         let balance = status.broker.balance;
         let checks = balance.balanced_checks.ok_or_else(|| {
@@ -138,11 +148,13 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
         })?;
         let term = status.raft.current_term;
         let (_, before) = *baseline.insert(baseline.filter(|(known, _)| *known == term).unwrap_or((term, checks)));
+
         let incoming: u64 = balance.nodes.iter().map(|share| share.disk.incoming_bytes).sum();
         let leaders_are_even = checks > before || balance.nodes.len() == 1;
         if leaders_are_even && incoming == 0 {
             return Ok(ControlFlow::Break(balance.nodes));
         }
+
         let delay = Duration::from_millis(balance.delay_ms);
         if checks == 0 && delay > BALANCE_DELAY_MAX {
             return Err(Failure::Refused(format!(
@@ -160,10 +172,12 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
                 table::list(receivers.map(|share| share.node))
             )));
         }
+
         let leaders = table::list(balance.nodes.iter().map(|share| share.leaders));
         let waiting = if leaders_are_even { "" } else { " (waiting for the balancer)" };
         Ok(ControlFlow::Continue(format!("leaders per node: {leaders}{waiting}; {} to move", show_size(incoming))))
     })?;
+
     let message =
         format!("the cluster is balanced; leaders per node: {}", table::list(shares.iter().map(|it| it.leaders)));
     Ok(session.output.done(json!({ "nodes": shares }), &message)?)

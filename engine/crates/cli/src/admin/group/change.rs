@@ -59,6 +59,7 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
     if !args.create {
         groups.require(name, "to create it, add --create and --topic")?;
     }
+
     let Groups { cluster, loaded, .. } = &mut groups;
     if args.share {
         if loaded.iter().any(|group| group.kind == GroupKind::Kafka) {
@@ -67,12 +68,14 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
         loaded.retain(|group| group.kind == GroupKind::Share);
     }
     let is_share = args.share || loaded.iter().any(|group| group.kind == GroupKind::Share);
+
     let reads: BTreeSet<&str> = loaded.iter().flat_map(Group::topics).collect_ordered();
     let whole = |topic: &&str| Selection { topic: (*topic).into(), partition: None };
     let selections = if args.topic.is_empty() { reads.iter().map(whole).collect() } else { args.topic.clone() };
     if selections.is_empty() {
         return Err(Failure::Refused(format!("group `{name}` has no offsets; add --create and --topic")));
     }
+
     // As in `SEEK`, a Kafka group takes precedence over a cursor with the same name.
     let owner = |topic: &str| loaded.iter().find(|group| group.topics().contains(topic)).or(loaded.first());
     let mut moves = Moves::new();
@@ -87,6 +90,7 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
         }
         moves.entry(selection.topic.clone()).or_default().extend(offsets);
     }
+
     if !args.dry_run {
         let (cursors, kafka): (Moves, Moves) = moves
             .clone()
@@ -102,8 +106,20 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
             }
         }
     }
-    let (mut table, mut rows) = (Table::new(&["TOPIC", ">PARTITION", ">FROM", ">TO"]), Vec::new());
-    for (topic, offsets) in &moves {
+
+    report_moves(session, args, &moves, owner)
+}
+
+/// Prints each partition's previous and new offset. `owner` returns the group that reads a topic.
+fn report_moves<'a>(
+    session: &Session,
+    args: &SeekArgs,
+    moves: &Moves,
+    owner: impl Fn(&str) -> Option<&'a Group>,
+) -> Result<(), Failure> {
+    let mut table = Table::new(&["TOPIC", ">PARTITION", ">FROM", ">TO"]);
+    let mut rows = Vec::new();
+    for (topic, offsets) in moves {
         let known = owner(topic).into_iter().flat_map(|group| &group.partitions).filter(|it| it.topic == *topic);
         let previous: BTreeMap<i32, u64> = known.filter_map(|it| Some((it.partition, it.offset?))).collect_ordered();
         for (index, offset) in offsets {
@@ -115,6 +131,8 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
     if !session.output.is_json() {
         table.print(&session.output)?;
     }
+
+    let name = args.group.as_str();
     let verb = if args.dry_run { "would move" } else { "moved" };
     let message = format!("{verb} `{name}` in {}", count(rows.len() as u64, "partition"));
     Ok(session.output.done(json!({ "group": name, "partitions": rows, "dry_run": args.dry_run }), &message)?)
@@ -147,6 +165,7 @@ pub(super) fn delete(session: &mut Session, args: &DeleteArgs) -> Result<(), Fai
     let name = args.group.as_str();
     let mut groups = Groups::load(session, |group| group == name)?;
     groups.require(name, "`group list` lists the groups")?;
+
     let selected = |group: &Group| -> Vec<(String, i32)> {
         let all = group.partitions.iter().map(|it| (it.topic.clone(), it.partition));
         all.filter(|(topic, index)| args.topic.as_ref().is_none_or(|only| only.contains(topic, *index))).collect()
@@ -168,6 +187,7 @@ pub(super) fn delete(session: &mut Session, args: &DeleteArgs) -> Result<(), Fai
         Some(only) => format!("the offsets of the group `{name}` in `{only}`"),
     };
     session.confirm(&format!("Delete {what}?"))?;
+
     for group in &groups.loaded {
         let partitions = selected(group);
         match (group.kind, &args.topic) {

@@ -6,7 +6,7 @@ use bytes::Buf;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_groups_response::DescribedGroup;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
-use kafka_protocol::messages::{DescribeGroupsRequest, ListGroupsRequest, OffsetFetchRequest};
+use kafka_protocol::messages::{DescribeGroupsRequest, GroupId, ListGroupsRequest, OffsetFetchRequest};
 use serde::Serialize;
 use walrus_client::protocol::share_group::{Lock, Member, ShareGroup, Unfinished};
 use walrus_client::protocol::status::{GroupKind, GroupRow};
@@ -83,8 +83,10 @@ impl Group {
                 owners.extend(indices.iter().map(|index| ((topic.clone(), *index), Some(member))));
             }
         }
+
         let progress = owners.into_iter().filter_map(|(key, owner)| {
-            let (offset, partition) = (offsets.get(&key).copied(), all.get(&key.0, key.1)?);
+            let offset = offsets.get(&key).copied();
+            let partition = all.get(&key.0, key.1)?;
             Some(Progress {
                 topic: key.0,
                 partition: key.1,
@@ -96,6 +98,7 @@ impl Group {
                 deliveries: None,
             })
         });
+
         let partitions: Vec<Progress> = progress.collect();
         let lag = partitions.iter().filter_map(|it| it.lag).sum();
         Group {
@@ -210,6 +213,7 @@ impl Groups {
                 described => share_groups.extend(described?.map(|group| (name, group))),
             }
         }
+
         // The ends are read after the committed offsets, so that no offset is beyond its end.
         let partitions = Partitions::load(session)?;
         let mut cursors: BTreeMap<&String, Offsets> = BTreeMap::new();
@@ -219,6 +223,7 @@ impl Groups {
             }
         }
         names.extend(cursors.keys().map(|name| (*name).clone()));
+
         let cursors = cursors.iter().filter(|(name, _)| is_wanted(name));
         let mut loaded: Vec<Group> = cursors
             .map(|(name, offsets)| Group::new((*name).clone(), GroupKind::Cursor, Vec::new(), offsets, &partitions))
@@ -271,9 +276,11 @@ fn kafka_groups(
         names.extend(listed.groups.iter().map(|group| group.group_id.to_string()));
         let is_consumer_type = |group: &&ListedGroup| group.group_type.eq_ignore_ascii_case("consumer");
         let consumer_type: HashSet<_> = listed.groups.iter().filter(is_consumer_type).map(|it| &it.group_id).collect();
+
         let wanted = listed.groups.iter().filter(|group| is_wanted(&group.group_id));
         share_names.extend(wanted.clone().filter(|group| is_share_group(group)).map(|it| it.group_id.to_string()));
         let wanted = wanted.filter(|group| !is_share_group(group)).map(|group| group.group_id.clone());
+
         for group in cluster.call(node, &DescribeGroupsRequest::default().with_groups(wanted.collect()))?.groups {
             // Describe on the cluster lists all groups, but does not allow describing them.
             if group.error_code == ResponseError::GroupAuthorizationFailed.code() {
@@ -285,17 +292,25 @@ fn kafka_groups(
                 continue;
             }
             check(group.error_code, Some(COORDINATOR_MOVING))?;
-            let request = OffsetFetchRequest::default().with_group_id(group.group_id.clone()).with_topics(None);
-            let fetched = cluster.call(node, &request)?;
-            check(fetched.error_code, Some(COORDINATOR_MOVING))?;
-            let offsets = fetched.topics.iter().flat_map(|topic| {
-                topic.partitions.iter().filter_map(|it| {
-                    Some(((topic.name.to_string(), it.partition_index), u64::try_from(it.committed_offset).ok()?))
-                })
-            });
+
+            let offsets = committed_offsets(cluster, node, &group.group_id)?;
             let protocol = if consumer_type.contains(&group.group_id) { "consumer" } else { "classic" };
-            all.push((group, protocol.to_owned(), offsets.collect_ordered()));
+            all.push((group, protocol.to_owned(), offsets));
         }
     }
     Ok((all, share_names))
+}
+
+/// Returns all offsets that a Kafka group has committed.
+fn committed_offsets(cluster: &mut Cluster, node: To<'_>, group: &GroupId) -> Result<Offsets, KafkaError> {
+    let request = OffsetFetchRequest::default().with_group_id(group.clone()).with_topics(None);
+    let fetched = cluster.call(node, &request)?;
+    check(fetched.error_code, Some(COORDINATOR_MOVING))?;
+
+    let offsets = fetched.topics.iter().flat_map(|topic| {
+        topic.partitions.iter().filter_map(|it| {
+            Some(((topic.name.to_string(), it.partition_index), u64::try_from(it.committed_offset).ok()?))
+        })
+    });
+    Ok(offsets.collect_ordered())
 }

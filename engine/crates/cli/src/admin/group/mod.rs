@@ -64,6 +64,7 @@ fn list(session: &mut Session) -> Result<(), Failure> {
     groups.add_ages(session)?;
     let output = &session.output;
     groups.warn_if_unavailable(output);
+
     if output.is_json() {
         let row = |group: &Group| {
             json!({
@@ -79,10 +80,12 @@ fn list(session: &mut Session) -> Result<(), Failure> {
         };
         return Ok(output.json(&groups.loaded.iter().map(row).collect::<Vec<_>>())?);
     }
+
     if groups.loaded.is_empty() {
         output.note("no groups yet; a group appears once it has read a topic");
         return Ok(());
     }
+
     let mut table = Table::new(&["GROUP", "TYPE", "STATE", ">MEMBERS", ">LAG", ">BEHIND", "TOPICS"]);
     for group in &groups.loaded {
         table.row(&[
@@ -126,23 +129,31 @@ fn print(group: &Group, output: &Output) -> io::Result<()> {
     fields.extend([("TOTAL LAG", thousands(group.lag)), ("BEHIND", or_dash(group.lag_ms.map(show_age)))]);
     fields.extend(group.notice.clone().map(|notice| ("NOTICE", notice)));
     print_fields(output, &fields)?;
+
     // Member ids are long, so the partition table refers to the members by number.
     if !group.members.is_empty() {
         let mut table = Table::new(&[">MEMBER", "CLIENT", "HOST", ">PARTITIONS", "ID"]);
         for (index, member) in group.members.iter().enumerate() {
             let partitions: usize = member.assignment.values().map(Vec::len).sum();
-            let (client, host, id) = (member.client_id.clone(), member.host.clone(), member.id.clone());
-            table.row(&[(index + 1).to_string(), client, host, partitions.to_string(), id]);
+            table.row(&[
+                (index + 1).to_string(),
+                member.client_id.clone(),
+                member.host.clone(),
+                partitions.to_string(),
+                member.id.clone(),
+            ]);
         }
         writeln!(io::stdout())?;
         table.print(output)?;
     }
+
     if group.kind == GroupKind::Share {
         return share::print(group, output);
     }
     if group.partitions.is_empty() {
         return Ok(());
     }
+
     let mut table = Table::new(&["TOPIC", ">PARTITION", ">OFFSET", ">END", ">LAG", ">BEHIND", ">MEMBER"]);
     for it in &group.partitions {
         let member = group.members.iter().position(|member| Some(&member.id) == it.member_id.as_ref());

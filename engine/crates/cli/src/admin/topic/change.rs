@@ -73,6 +73,7 @@ pub(super) fn create(session: &mut Session, args: &CreateArgs) -> Result<(), Fai
     if let Some(name) = args.names.iter().find(|name| !seen.insert(*name)) {
         return Err(Failure::Usage(format!("`{name}` is named twice")));
     }
+
     let configs = changes.iter().filter_map(|(key, value)| {
         Some(CreatableTopicConfig::default().with_name(text(key)).with_value(Some(text(value.as_ref()?))))
     });
@@ -81,6 +82,7 @@ pub(super) fn create(session: &mut Session, args: &CreateArgs) -> Result<(), Fai
         .with_replication_factor(args.replicas.unwrap_or(-1))
         .with_configs(configs.collect());
     let topics: Vec<_> = args.names.iter().map(|name| template.clone().with_name(topic_name(name))).collect();
+
     let mut cluster = Cluster::connect(&session.config)?;
     // Validating all topics first means that an invalid argument creates none.
     for topic in &topics {
@@ -96,6 +98,7 @@ pub(super) fn create(session: &mut Session, args: &CreateArgs) -> Result<(), Fai
             )));
         }
     }
+
     for topic in &topics {
         let created = args.send(&mut cluster, topic, false)?;
         args.report(&session.output, topic.name.as_str(), created.as_ref())?;
@@ -129,11 +132,13 @@ impl CreateArgs {
         let Some(created) = created else {
             return output.done(json!({ "topic": name, "created": false }), &format!("`{name}` already exists"));
         };
-        let (partitions, replicas) = (created.num_partitions as u64, created.replication_factor as u64);
+        let partitions = created.num_partitions as u64;
+        let replicas = created.replication_factor as u64;
         if let Some(wanted) = self.replicas.filter(|wanted| *wanted > created.replication_factor) {
             let nodes = count(replicas, "node");
             output.note(&format!("the cluster has {nodes}; the topic gets {wanted} replicas as nodes are added"));
         }
+
         let fields = json!({ "topic": name, "created": true, "partitions": partitions, "replicas": replicas });
         let message =
             format!("created `{name}` with {} and {}", count(partitions, "partition"), count(replicas, "replica"));
@@ -159,10 +164,12 @@ fn settings_of(topic: &CreatableTopicResult) -> Settings {
 }
 
 pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failure> {
-    let (topic, changes) = (args.topic.as_str(), args.changes()?);
+    let topic = args.topic.as_str();
+    let changes = args.changes()?;
     if changes.is_empty() && args.partitions.is_none() && args.replicas.is_none() {
         return Err(Failure::Usage("nothing to change; give a flag such as --retention 7d or --partitions 12".into()));
     }
+
     let mut cluster = Cluster::connect(&session.config)?;
     let existing = cluster.topic(topic)?.partitions.len() as i32;
     if args.partitions.is_some_and(|wanted| wanted < existing) {
@@ -170,6 +177,7 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
             "--partitions: `{topic}` has {existing} partitions, and none can be removed; give a higher number"
         )));
     }
+
     // The broker accepts the reset of an unknown setting, which would hide a typo.
     let before = settings::load_one(&mut cluster, topic)?;
     if let Some(unknown) = changes.keys().find(|name| *name != OWNER && !before.contains_key(*name)) {
@@ -178,6 +186,7 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
             "there is no setting `{unknown}`; {hint}`topic describe {topic} --all` lists the settings"
         )));
     }
+
     let wants_page_cache = args.settings.durability == Some(Durability::PageCache);
     let stays_synced = |outcome: &str| {
         let text = format!("--durability: `{topic}` was created synced, which cannot be lowered; {outcome}");
@@ -186,6 +195,7 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
     if wants_page_cache && before.get(FLUSH[0]).is_some_and(|it| it.limit().is_some() && it.source != "topic") {
         return Err(stays_synced("nothing was changed"));
     }
+
     // Validating the partitions first means that an invalid argument changes nothing.
     let grown = args.partitions.filter(|wanted| *wanted > existing);
     grown.map_or(Ok(()), |count| add_partitions(&mut cluster, topic, count, true))?;
@@ -196,10 +206,12 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
     }
     change_settings(&mut cluster, topic, &changes, false)?;
     grown.map_or(Ok(()), |count| add_partitions(&mut cluster, topic, count, false))?;
+
     // An override hides the durability with which the topic was created.
     if wants_page_cache && settings::is_synced(&settings::load_one(&mut cluster, topic)?) {
         return Err(stays_synced("any other changes were made"));
     }
+
     let partitions = args.partitions.unwrap_or(existing);
     let shown = changes.iter().map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or("(default)")));
     let shown = args.replicas.map(|count| format!("replicas={count}")).into_iter().chain(shown);

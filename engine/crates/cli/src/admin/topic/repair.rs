@@ -36,22 +36,29 @@ pub(super) fn run(session: &mut Session, args: &RepairArgs) -> Result<(), Failur
     if args.accept_loss {
         session.confirm(&format!("Give up the records of `{}` that the bucket has lost?", args.topic))?;
     }
+
     let mut client = Client::with_config(ClientConfig { request_timeout: OBJECT_TIMEOUT, ..session.config.clone() })?;
     let bar = if session.output.is_json() { ProgressBar::hidden() } else { ProgressBar::no_length() };
     let bar = bar.with_style(ProgressStyle::with_template("Verifying {msg}: {human_pos} objects").expect("is valid"));
-    let (mut objects, mut damaged, mut rows) = (0, 0, Vec::new());
+
+    let mut objects = 0;
+    let mut damaged = 0;
+    let mut rows = Vec::new();
     for partition in partitions {
-        let (name, mut offset) = (format!("{topic}/{partition}"), args.offset.unwrap_or(0));
+        let name = format!("{topic}/{partition}");
+        let mut offset = args.offset.unwrap_or(0);
         bar.set_message(name.clone());
         while let Some(reply) = client.repair(&name, offset, args.accept_loss)? {
             let object: VerifiedObject = parse_reply(reply)?;
             bar.inc(1);
-            (objects, offset) = (objects + 1, object.next_offset.0);
+            objects += 1;
+            offset = object.next_offset.0;
             damaged += u64::from(object.state == ObjectState::Damaged);
             if let Some(line) = describe(&object) {
                 bar.suspend(|| session.output.note(&format!("{name}: {line}")));
                 rows.push(json!({ "partition": partition, "state": object.state, "error": object.error, "lost": object.lost }));
             }
+
             if session.interrupted.load(Ordering::Relaxed) {
                 return Err(Failure::Refused("interrupted".into()));
             }
@@ -61,11 +68,13 @@ pub(super) fn run(session: &mut Session, args: &RepairArgs) -> Result<(), Failur
         }
     }
     bar.finish_and_clear();
+
     if objects == 0 {
         let text = "the bucket has no such object. Records on disk are repaired when they are read, and `walrus verify` \
                     checks them";
         return Err(Failure::Refused(text.into()));
     }
+
     let message = format!("verified {} of `{}`; {} had damage", count(objects, "object"), args.topic, rows.len());
     if damaged == 0 || session.output.is_json() {
         session.output.done(json!({ "topic": topic, "objects": objects, "damaged": rows }), &message)?;

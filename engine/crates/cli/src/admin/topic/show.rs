@@ -181,17 +181,20 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
         .filter(|topic| internal || !topic.is_internal)
         .map(|it| (name_of(it), it))
         .collect_ordered();
+
     let names: Vec<&str> = topics.keys().copied().collect();
     let shown = [CLEANUP_POLICY, RETENTION_MS, RETENTION_BYTES, FLUSH[0], FLUSH[1]];
     let settings = settings::load(&mut cluster, &names, Some(&shown))?;
     let disks = Disks::load(&mut cluster, metadata.brokers.iter().map(|node| node.node_id.0), &session.output);
-    let (partitions, sizes) = (Partitions::load(session)?, disks.bytes_by_partition());
+    let partitions = Partitions::load(session)?;
+    let sizes = disks.bytes_by_partition();
     let summaries: Vec<Summary> = topics
         .iter()
         .filter_map(|(name, topic)| {
             Some(Summary::new(topic, &rows(topic, &partitions, sizes.as_ref()), settings.get(*name)?.as_ref()))
         })
         .collect();
+
     let output = &session.output;
     partitions.warn_if_unavailable(output, |topic| topics.contains_key(topic));
     partitions.warn_of_mirrors(output, |topic| topics.contains_key(topic));
@@ -202,14 +205,22 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
         output.note("no topics yet; `topic create <name>` creates one");
         return Ok(());
     }
+
     let is_tiered = summaries.iter().any(|it| it.remote_bytes > 0);
     let mut columns = vec!["TOPIC", ">PARTITIONS", ">REPLICAS", ">RECORDS", ">SIZE"];
-    columns.extend(is_tiered.then_some(">BUCKET").into_iter().chain(["RETENTION"]));
+    if is_tiered {
+        columns.push(">BUCKET");
+    }
+    columns.push("RETENTION");
+
     let mut table = Table::new(&columns);
     for it in &summaries {
         let mut cells = vec![it.topic.clone(), it.partitions.to_string(), it.replicas.to_string()];
         cells.extend([thousands(it.records), or_dash(it.bytes.map(show_size))]);
-        cells.extend(is_tiered.then(|| show_size(it.remote_bytes)).into_iter().chain([it.retention()]));
+        if is_tiered {
+            cells.push(show_size(it.remote_bytes));
+        }
+        cells.push(it.retention());
         table.row(&cells);
     }
     Ok(table.print(output)?)
@@ -250,10 +261,13 @@ impl Description {
             ("SIZE", or_dash(summary.bytes.map(|bytes| format!("{} on all replicas", show_size(bytes))))),
         ];
         let is_tiered = self.tiering.is_some() || summary.remote_bytes > 0;
-        fields.extend(is_tiered.then(|| ("BUCKET", show_size(summary.remote_bytes))));
+        if is_tiered {
+            fields.push(("BUCKET", show_size(summary.remote_bytes)));
+        }
         fields.extend([("RETENTION", summary.retention()), ("DURABILITY", or_dash(summary.durability))]);
         fields.extend(self.tiering.as_ref().map(|tiering| ("TIERING", tiering.describe())));
         print_fields(output, &fields)?;
+
         if !self.settings.is_empty() {
             let mut table = Table::new(&["SETTING", "VALUE", "SOURCE"]);
             for (name, setting) in &self.settings {
@@ -263,10 +277,24 @@ impl Description {
             writeln!(io::stdout())?;
             table.print(output)?;
         }
+
+        writeln!(io::stdout())?;
+        self.partition_table(is_tiered).print(output)?;
+        if self.open_transactions.is_empty() { Ok(()) } else { self.print_transactions(output) }
+    }
+
+    fn partition_table(&self, is_tiered: bool) -> Table {
+        let is_compacted = self.summary.compacted;
         let mut columns = vec![">PARTITION", ">LEADER", "REPLICAS", "IN-SYNC", ">FIRST"];
-        columns.extend(summary.compacted.then_some(">COMPACTED-TO"));
+        if is_compacted {
+            columns.push(">COMPACTED-TO");
+        }
         columns.extend([">NEXT", ">RECORDS", ">SIZE"]);
-        columns.extend(is_tiered.then_some(">BUCKET").into_iter().chain([""]));
+        if is_tiered {
+            columns.push(">BUCKET");
+        }
+        columns.push("");
+
         let mut table = Table::new(&columns);
         for row in &self.partition_details {
             let problem = match row.condition {
@@ -281,15 +309,18 @@ impl Description {
                 table::list(&row.in_sync),
                 or_dash(row.first_offset),
             ];
-            cells.extend(summary.compacted.then(|| or_dash(row.compacted_offset)));
+            if is_compacted {
+                cells.push(or_dash(row.compacted_offset));
+            }
             let size = or_dash(row.bytes.map(show_size));
             cells.extend([or_dash(row.next_offset), thousands(row.records), size]);
-            cells.extend(is_tiered.then(|| show_size(row.remote_bytes)).into_iter().chain([problem.into()]));
+            if is_tiered {
+                cells.push(show_size(row.remote_bytes));
+            }
+            cells.push(problem.into());
             table.row(&cells);
         }
-        writeln!(io::stdout())?;
-        table.print(output)?;
-        if self.open_transactions.is_empty() { Ok(()) } else { self.print_transactions(output) }
+        table
     }
 
     fn print_transactions(&self, output: &Output) -> io::Result<()> {

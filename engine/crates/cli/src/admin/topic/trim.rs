@@ -28,17 +28,20 @@ pub(crate) struct TrimArgs {
 }
 
 pub(super) fn run(session: &mut Session, args: &TrimArgs) -> Result<(), Failure> {
-    let (selection, topic) = (&args.topic, args.topic.topic.as_str());
+    let selection = &args.topic;
+    let topic = args.topic.topic.as_str();
     let mut cluster = Cluster::connect(&session.config)?;
     if cluster.topic(topic)?.is_internal {
         return Err(Failure::Refused(format!("`{topic}` is an internal topic, which the cluster trims by itself")));
     }
+
     let mut offsets: BTreeMap<i32, u64> =
         selection.resolve(&mut cluster, args.before, "--before")?.into_iter().collect_ordered();
     let partitions = Partitions::load(session)?;
     let doomed =
         |index: i32, offset: u64| partitions.get(topic, index).map_or(0, |it| it.records_in(Offset(0)..Offset(offset)));
     let records: u64 = offsets.iter().map(|(index, offset)| doomed(*index, *offset)).sum();
+
     let starts: Vec<_> =
         offsets.iter().map(|(index, offset)| json!({ "partition": index, "first_offset": offset })).collect();
     let fields = json!({ "topic": topic, "records": records, "partitions": starts, "dry_run": args.dry_run });
@@ -46,6 +49,7 @@ pub(super) fn run(session: &mut Session, args: &TrimArgs) -> Result<(), Failure>
     if args.dry_run {
         return Ok(session.output.done(fields, &format!("would delete {what}"))?);
     }
+
     offsets.retain(|index, offset| partitions.get(topic, *index).is_none_or(|it| it.first_offset.0 < *offset));
     if !offsets.is_empty() {
         session.confirm(&format!("Delete {what}?"))?;

@@ -91,6 +91,7 @@ fn age(started_ms: i64) -> String {
 fn list(session: &mut Session, cluster: &mut Cluster, all: bool) -> Result<(), Failure> {
     let skipped = |session: &Session, error| session.output.note(&format!("orphans may be missing: {error}"));
     let (known, orphans) = survey(session, cluster, all, None, skipped)?;
+
     let output = &session.output;
     if output.is_json() {
         return Ok(output.json(&json!({ "transactions": known, "orphans": orphans }))?);
@@ -99,19 +100,19 @@ fn list(session: &mut Session, cluster: &mut Cluster, all: bool) -> Result<(), F
         output.note(if all { "no transactional ids" } else { "no open transactions" });
         return Ok(());
     }
+
     let mut table = Table::new(&["TRANSACTIONAL-ID", "STATE", ">PRODUCER", ">AGE", ">TIMEOUT", "PARTITIONS"]);
     for it in &known {
         let partitions = match it.partitions.len() {
             0..=3 => table::list(&it.partitions),
             many => count(many as u64, "partition"),
         };
-        let (age, timeout) = (or_dash(it.started_ms.map(age)), show_ms(it.timeout_ms.into()));
         table.row(&[
             it.transactional_id.clone(),
             it.state.clone(),
             it.producer_id.to_string(),
-            age,
-            timeout,
+            or_dash(it.started_ms.map(age)),
+            show_ms(it.timeout_ms.into()),
             partitions,
         ]);
     }
@@ -120,6 +121,7 @@ fn list(session: &mut Session, cluster: &mut Cluster, all: bool) -> Result<(), F
         table.row(&[dash(), "Orphaned".into(), it.producer_id.to_string(), dash(), dash(), it.partition_name()]);
     }
     table.print(output)?;
+
     if !orphans.is_empty() {
         output.note(
             "no transactional id that you may describe owns the orphaned transactions; \
@@ -130,10 +132,12 @@ fn list(session: &mut Session, cluster: &mut Cluster, all: bool) -> Result<(), F
 }
 
 fn describe(session: &mut Session, cluster: &mut Cluster, id: &str) -> Result<(), Failure> {
-    let (found, output) = (load::transaction(cluster, id)?, &session.output);
+    let found = load::transaction(cluster, id)?;
+    let output = &session.output;
     if output.is_json() {
         return Ok(output.json(&found)?);
     }
+
     let fields = [
         ("TRANSACTIONAL-ID", found.transactional_id),
         ("STATE", found.state),
@@ -143,6 +147,7 @@ fn describe(session: &mut Session, cluster: &mut Cluster, id: &str) -> Result<()
         ("TIMEOUT", show_ms(found.timeout_ms.into())),
     ];
     print_fields(output, &fields)?;
+
     if found.partitions.is_empty() {
         return Ok(());
     }

@@ -51,6 +51,7 @@ impl BackupArgs {
         let mut cluster = Cluster::connect(&session.config)?;
         let _lock = lock(dir)?;
         let mut manifest = self.begin(session, &mut cluster)?;
+
         let incomplete = |failure| {
             Failure::Refused(format!("{failure}. The backup is incomplete; run the same command to resume it"))
         };
@@ -59,7 +60,8 @@ impl BackupArgs {
         for index in 0..manifest.topics.len() {
             let topic = &mut manifest.topics[index];
             let Some(ranges) = resume(&mut cluster, dir, topic, &progress).map_err(incomplete)? else {
-                let (name, dir) = (&topic.name, dir.display());
+                let name = &topic.name;
+                let dir = dir.display();
                 return Err(Failure::Refused(format!(
                     "topic `{name}` was deleted during the backup; remove {dir} and start a new backup"
                 )));
@@ -98,6 +100,7 @@ impl BackupArgs {
         if dir.join(COMPLETE).exists() {
             return Err(taken("already holds a complete backup"));
         }
+
         let mut selection = self.topics.clone();
         selection.sort_cold();
         selection.dedup();
@@ -109,12 +112,14 @@ impl BackupArgs {
             session.output.note(&format!("resuming the backup that started at {}", show_time(manifest.started_ms)));
             return Ok(manifest);
         }
+
         for entry in fs::read_dir(dir).map_err(at(dir))? {
             let name = entry.map_err(at(dir))?.file_name();
             if name != TEMPORARY && name != "lost+found" {
                 return Err(taken("is not empty"));
             }
         }
+
         let started_ms = now_ms();
         // The groups are read first, so that none of them is ahead of the topics and records in the backup.
         let mut groups = groups_by_topic(session, cluster)?;
@@ -124,6 +129,7 @@ impl BackupArgs {
             names.extend(topics.filter_map(|topic| Some(topic.name?.to_string())));
             names.sort_cold();
         }
+
         let topics = names.iter().map(|name| describe(session, cluster, name, groups.remove(name).unwrap_or_default()));
         let manifest = Manifest { cluster_id, started_ms, selection, topics: topics.collect::<Result<_, _>>()? };
         manifest.save(dir)?;
@@ -311,6 +317,7 @@ fn copy(
 ) -> Result<(), Failure> {
     let topic_dir = topic.dir(dir);
     fs::create_dir_all(&topic_dir).map_err(at(&topic_dir))?;
+
     let mut decoder = ChunkDecoder::new();
     if !ranges.is_empty() {
         let reader = Reader::start(progress.config(), &cluster.topic(&topic.name)?, ranges, false);
@@ -334,6 +341,7 @@ fn copy(
             }
         }
     }
+
     for (index, partition) in topic.partitions.iter().enumerate() {
         files::truncate_and_sync(&topic.file(dir, index), partition.file.bytes)?;
     }

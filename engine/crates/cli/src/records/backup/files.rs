@@ -86,12 +86,15 @@ pub(super) fn scan(
     partition: usize,
     mut visit: impl FnMut(&Chunk, u64) -> Result<(), Failure>,
 ) -> Result<Summary, Failure> {
-    let (mut summary, mut decoder) = (Summary::default(), ChunkDecoder::new());
+    let mut summary = Summary::default();
+    let mut decoder = ChunkDecoder::new();
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(summary),
         file => file.map_err(at(path))?,
     };
-    let (file_bytes, mut file) = (file.metadata().map_err(at(path))?.len(), BufReader::new(file));
+
+    let file_bytes = file.metadata().map_err(at(path))?.len();
+    let mut file = BufReader::new(file);
     while let Some(frame) = read_frame(&mut file, file_bytes - summary.bytes).map_err(at(path))? {
         let mut fields = &frame[8..HEADER_BYTES];
         let offsets = fields.get_i64()..fields.get_i64();
@@ -108,11 +111,14 @@ fn read_frame(file: &mut impl Read, bytes_left: u64) -> io::Result<Option<Bytes>
     let Some(body_bytes_max) = bytes_left.checked_sub(HEADER_BYTES as u64) else { return Ok(None) };
     let mut frame = vec![0; HEADER_BYTES];
     file.read_exact(&mut frame)?;
+
     let mut fields = &frame[..];
-    let (checksum, body_bytes) = (fields.get_u32(), fields.get_u32());
+    let checksum = fields.get_u32();
+    let body_bytes = fields.get_u32();
     if u64::from(body_bytes) > body_bytes_max {
         return Ok(None);
     }
+
     frame.resize(HEADER_BYTES + body_bytes as usize, 0);
     file.read_exact(&mut frame[HEADER_BYTES..])?;
     Ok((crc_fast::crc32_iscsi(&frame[CHECKSUM_BYTES..]) == checksum).then(|| frame.into()))

@@ -42,6 +42,7 @@ pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Resul
     topics.iter().try_for_each(|topic| topic.warn(&topic.partitions(), output))?;
     topics.iter().try_for_each(|topic| topic.require_objects())?;
     let sources = topics.into_iter().map(Source::inspect).collect::<Result<Vec<_>, _>>()?;
+
     let mut fields = json!({ "url": catalog.url, "topics": sources.len() });
     let (verb, records) = if args.check {
         ("verified", check(session, &sources)?)
@@ -59,6 +60,7 @@ pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Resul
         fields["next_offsets"] = json!(next_offsets);
         ("restored", records)
     };
+
     let reports = sources.iter().map(|source| source.report(output)).collect::<Result<Vec<_>, _>>()?;
     let topics = || sources.iter().map(|source| &source.topic);
     let has_doubts = topics().any(|topic| topic.has_doubts(&topic.partitions()));
@@ -67,11 +69,13 @@ pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Resul
     let has_losses = has_unreadable || topics().any(is_lost);
     let open: u64 = sources.iter().flat_map(|source| &source.prefixes).map(|prefix| prefix.open_transactions).sum();
     let is_complete = !has_losses && !has_doubts && open == 0 && !topics().any(|topic| topic.has_damage());
+
     fields["records"] = records.into();
     fields["partitions"] = reports.concat().into();
     fields["complete"] = is_complete.into();
     fields["unfinished_transactions"] = open.into();
     fields["used_older_manifest"] = has_doubts.into();
+
     let contents = format!("{} of {}", count(records, "record"), count(sources.len() as u64, "topic"));
     let message = format!("{verb} {contents} from {}", catalog.url);
     if is_complete || output.is_json() {
@@ -79,6 +83,7 @@ pub(super) fn restore(args: &RestoreArgs, session: &Session, url: &str) -> Resul
     } else {
         output.note(&message);
     }
+
     if has_losses && args.check {
         let text = "the bucket has lost records; put the objects back, or restore the rest with --accept-loss";
         return Err(Failure::Refused(text.into()));
@@ -108,14 +113,17 @@ impl Source {
 
     /// Prints where each partition ends, and what it lacks. Returns the same as JSON.
     fn report(&self, output: &Output) -> Result<Vec<Value>, Failure> {
-        let (topic, mut decoder) = (&self.topic, ChunkDecoder::new());
+        let topic = &self.topic;
+        let mut decoder = ChunkDecoder::new();
         let mut rows = Vec::new();
         for (partition, Prefix { offsets, open_transactions }) in (0..).zip(&self.prefixes) {
-            let (name, beyond) = (format!("{}/{partition}", topic.name), offsets.end..topic.range(partition).end);
+            let name = format!("{}/{partition}", topic.name);
+            let beyond = offsets.end..topic.range(partition).end;
             let last_offset = (!offsets.is_empty()).then_some(offsets.end - 1);
             if let Some(last) = last_offset {
                 output.note(&format!("{name}: offsets {} to {last}", offsets.start));
             }
+
             let mut committed = 0;
             topic.read(partition, beyond.clone(), |chunk| {
                 decoder.count(&chunk).map(|it| committed += it).map(|()| true)
@@ -135,6 +143,7 @@ impl Source {
                     "open_transactions": open_transactions, "committed_records": committed,
                 })
             });
+
             let describe = |it: Skipped| json!({ "from": it.offsets.start, "next": it.offsets.end, "error": it.error.to_string() });
             let lost: Vec<Value> = topic.skipped(partition).into_iter().map(describe).collect();
             rows.push(json!({
@@ -270,6 +279,7 @@ impl<'a> Target<'a> {
     ) -> Result<u64, Failure> {
         let starts = self.from.ranges().map(|(partition, range)| (partition, range.start));
         destination.trim(&mut mirror, &starts.collect_ordered())?;
+
         let mut decoder = ChunkDecoder::new();
         let mut records = 0;
         let mut pace = Pace::new(self.name);

@@ -76,7 +76,8 @@ impl Topic {
 
     /// Returns a warning if any offsets were [omitted](Self::omitted).
     pub(super) fn warning(&self) -> Option<String> {
-        let (name, offsets) = (&self.name, output::count(self.omitted(), "offset"));
+        let name = &self.name;
+        let offsets = output::count(self.omitted(), "offset");
         (self.omitted() > 0).then(|| format!("warning: the backup omits {offsets} of `{name}`, deleted while it ran"))
     }
 }
@@ -89,6 +90,7 @@ impl Manifest {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => text.map_err(at(&path))?,
         };
+
         let invalid = |error: serde_json::Error| corrupt(&path, &format!("is invalid: {error}"));
         let document: Value = serde_json::from_slice(&text).map_err(invalid)?;
         if let Some(version) = document["version"].as_u64().filter(|&version| version > VERSION) {
@@ -98,6 +100,7 @@ impl Manifest {
         if document["version"] != VERSION || document["checksum"] != checksum(&document["backup"]) {
             return Err(corrupt(&path, "has a checksum mismatch"));
         }
+
         let manifest = Manifest::deserialize(&document["backup"]).map_err(invalid)?;
         // A name becomes part of a path, and a partition number becomes an index.
         let is_valid = |topic: &Topic| {

@@ -162,6 +162,7 @@ impl RestoreArgs {
             // Without values of its own, the topic would inherit the cluster's default retention.
             settings.extend(["retention.ms", "retention.bytes"].map(|name| (name.into(), "-1".into())));
         }
+
         let mut oldest_ms = i64::MAX;
         let mut ranges = Vec::new();
         for (index, partition) in topic.partitions.iter().enumerate() {
@@ -175,6 +176,7 @@ impl RestoreArgs {
             })?;
             ranges.push(start..partition.offsets.end);
         }
+
         let source = format!("backup {} of topic {}", manifest.started_ms, topic.id);
         let target = Target::inspect(destination, name, source, topic, ranges, settings, !self.no_groups)?;
         if let Some(limit) = exceeded_retention(topic, oldest_ms).filter(|_| self.retention.is_none()) {
@@ -232,7 +234,8 @@ pub(super) fn read_partition(
     index: usize,
     visit: impl FnMut(&Chunk, u64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let (path, expected) = (topic.file(dir, index), topic.partitions[index].file);
+    let path = topic.file(dir, index);
+    let expected = topic.partitions[index].file;
     let found = files::scan(&path, index, visit)?;
     match path.metadata().map(|metadata| metadata.len()) {
         Ok(bytes) if bytes != expected.bytes => {

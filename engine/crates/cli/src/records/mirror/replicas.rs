@@ -1,7 +1,7 @@
 //! Carries `min.insync.replicas` over to a copy that has another replication factor than its source.
 //!
-//! Together, the two decide how many replicas may be down while writes with `acks=all` go on. The same minimum with
-//! fewer replicas would stop the writes at a restart that the source gets through.
+//! Together, the two decide how many replicas may be down while writes with `acks=all` go on. For example, a minimum
+//! of two lets one of three replicas restart. If the copy has only two replicas, that restart stops its writes.
 
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use walrus_common::types::REPLICAS_DEFAULT;

@@ -172,12 +172,15 @@ fn copy(
         is_failing: (0..options.threads).map(|_| AtomicBool::new(false)).collect(),
         totals: Mutex::default(),
     };
+
     let connect =
         |number| Ok(Copier::new(number, &shared, source.connect_again()?, Destination::connect(&session.config)?));
     let copiers = (0..shared.threads).map(connect).collect::<Result<Vec<_>, Failure>>()?;
+
     let destination = Destination::connect(&session.config)?;
     let mut planner = Planner { shared: &shared, options, source, destination, promoted: BTreeSet::new(), slots: 0 };
     planner.plan(topics)?;
+
     std::thread::scope(|scope| {
         let (sender, results) = channel();
         for copier in copiers {
@@ -195,6 +198,7 @@ fn copy(
         shared.is_stopped.store(true, Ordering::Relaxed);
         result
     })?;
+
     // A thread may have stored a time after the promotion had deleted the group.
     planner.promoted.iter().try_for_each(|name| tombstones::delete_group(planner.destination.cluster(), name))?;
     Ok(*shared.totals.lock())
@@ -233,14 +237,14 @@ impl Planner<'_> {
             if planned.elapsed() < self.options.interval {
                 continue;
             }
+
             let lag = self.shared.lag();
             let totals = *self.shared.totals.lock();
             let Totals { records, bytes } = totals;
             let rate = per_second(records - previous.0.records, reported.elapsed());
             if session.output.is_json() {
-                session
-                    .output
-                    .json(&json!({ "records": records, "bytes": bytes, "records_per_second": rate, "lag": lag }))?;
+                let fields = json!({ "records": records, "bytes": bytes, "records_per_second": rate, "lag": lag });
+                session.output.json(&fields)?;
             } else if (totals, lag) != previous {
                 let lag = lag.map_or("unknown".into(), thousands);
                 session.output.note(&format!(
@@ -252,6 +256,7 @@ impl Planner<'_> {
             }
             previous = (totals, lag);
             reported = Instant::now();
+
             if !self.options.once {
                 match selection.in_source(self.source).and_then(|topics| self.plan(&topics)) {
                     Err(failure) if is_temporary(&failure) => session.output.note(&format!("retrying: {failure}")),
@@ -275,6 +280,7 @@ impl Planner<'_> {
                 output.note(&format!("`{name}` has been promoted, and is no longer mirrored"));
             }
         }
+
         let previous = self.shared.plan.lock().clone();
         let mut plan = Plan::new();
         for (name, described) in self.source.query(|cluster| describe(cluster, &names, None))? {
@@ -289,6 +295,7 @@ impl Planner<'_> {
             };
             plan.insert(name, planned);
         }
+
         for name in previous.keys().filter(|name| !plan.contains_key(*name) && !self.promoted.contains(*name)) {
             output.note(&format!("the source no longer has `{name}`; its copy stays as it is"));
         }
@@ -311,6 +318,7 @@ impl Planner<'_> {
             settings: &BTreeMap::new(),
         };
         self.destination.create(&spec)?;
+
         let copy_replicas = replicas::factor_of(&self.destination.cluster().topic(&topic.name)?);
         let replication = settings.replication(topic.replicas, copy_replicas);
         let rejections = settings.for_copy(replication).apply(self.destination.cluster(), &topic.name, false)?;
@@ -321,6 +329,7 @@ impl Planner<'_> {
                 self.shared.output.note(&format!("`{}`: {warning}", topic.name));
             }
         }
+
         // The settings go first. With its earlier `min.insync.replicas`, the copy may not even report its ends.
         let mirror = self.destination.open(&spec)?;
         let partitions = topic.leaders.len();
@@ -331,6 +340,7 @@ impl Planner<'_> {
                 count(partitions as u64, "partition")
             ));
         }
+
         let lags = (0..partitions).map(|_| AtomicI64::new(-1)).collect();
         let planned =
             Planned { topic: topic.clone(), settings, mirror, first_slot: first_slot.unwrap_or(self.slots), lags };

@@ -57,6 +57,7 @@ impl RedriveArgs {
                 "Copy the dead letters of `{name}` back to their topics, where all groups will read them again?"
             ))?;
         }
+
         // The ends are fixed here. Otherwise a record that keeps failing would be copied forever.
         let mut ranges = stored_ranges(&mut cluster, &from, &all_partitions(&topic))?;
         let positions = share::describe(session, &self.position_group())?.into_iter().flat_map(|it| it.partitions);
@@ -65,6 +66,7 @@ impl RedriveArgs {
                 .entry(position.partition)
                 .and_modify(|range| range.start = range.start.max(position.start_offset as i64));
         }
+
         let mut run = Run {
             args: self,
             group: &group,
@@ -81,6 +83,7 @@ impl RedriveArgs {
             ranges.iter().map(|(partition, range)| (*partition, range.start as u64)).collect_ordered(),
         )?;
         let result = run.copy_all(session, &Reader::start(&session.config, &topic, ranges, false));
+
         let verb = if self.dry_run { "would copy" } else { "copied" };
         let mut message = format!("{verb} {} from `{from}`", count(run.copied, "dead letter"));
         if run.skipped > 0 {
@@ -152,6 +155,7 @@ impl Run<'_> {
         let mut end = chunk.offsets.start;
         let mut passed_over = BTreeSet::new();
         self.newer_values.expire();
+
         let checked = self.decoder.for_each(&chunk, |offset, letter, _| {
             let mut source = source_of(letter, &self.args.group, self.group);
             if let Ok(Some((topic, partition))) = source {
@@ -168,6 +172,7 @@ impl Run<'_> {
             if !matches!(source, Ok(Some(_))) {
                 passed_over.insert(offset);
             }
+
             match source {
                 Ok(None) => {}
                 Ok(Some((topic, _))) => {
@@ -198,6 +203,7 @@ impl Run<'_> {
             end = offset + 1;
             Ok(())
         });
+
         if checked.is_err() {
             chunk.offsets.end = end;
         }

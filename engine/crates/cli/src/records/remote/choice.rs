@@ -46,8 +46,10 @@ pub(super) async fn choose(folder: Folder, id: PartitionId, options: ReadOptions
     let mut manifest = match newest {
         Some(newest) if options.before_loss => match listed.before_losses(newest.clone()).await? {
             older if older.attempt != newest.attempt => {
-                let text = format!("{} is read as it was before a loss, {}", name_of(&older), ending(&older));
-                doubts.extend((older.end < newest.end).then_some(text));
+                if older.end < newest.end {
+                    let text = format!("{} is read as it was before a loss, {}", name_of(&older), ending(&older));
+                    doubts.push(text);
+                }
                 older
             }
             _ => listed.extend(newest, &mut doubts).await?,
@@ -62,6 +64,7 @@ pub(super) async fn choose(folder: Folder, id: PartitionId, options: ReadOptions
             }
         },
     };
+
     if let Some(missing) = listed.first_missing(&manifest).filter(|_| manifest.swaps > 0 && !options.accepts_loss)
         && let Some(older) = listed.complete_before_compaction(&manifest).await?
     {
@@ -69,6 +72,7 @@ pub(super) async fn choose(folder: Folder, id: PartitionId, options: ReadOptions
         doubts.push(format!("{error}, so {} is read from an older manifest, {}", name_of(&older), ending(&older)));
         manifest = older;
     }
+
     doubts.extend(
         defect.map(|error| format!("{error}, so {} is read without it, {}", name_of(&manifest), ending(&manifest))),
     );
@@ -124,7 +128,9 @@ impl Listed {
     async fn extend(&self, mut manifest: Manifest, doubts: &mut Vec<String>) -> Result<Manifest, BucketError> {
         let (present, missing): (Vec<_>, Vec<_>) = manifest.segments.iter().copied().partition(|it| self.has(it));
         let numbers: BTreeSet<u64> = missing.iter().map(|segment| segment.number).collect_ordered();
-        let (attempt, swaps, end) = (manifest.attempt, manifest.swaps, manifest.end);
+        let attempt = manifest.attempt;
+        let swaps = manifest.swaps;
+        let end = manifest.end;
         let is_of_use = |name: &ObjectName| matches!(name, ObjectName::Segment(_, number) if name.attempt() > attempt || numbers.contains(number));
         let Labels { intact, unlabelled } =
             self.folder.labels(self.id, self.names.iter().copied().filter(is_of_use).collect()).await?;
@@ -132,12 +138,14 @@ impl Listed {
             missing.iter().any(|lost| (lost.uid(self.id), lost.count) == (it.uid(self.id), it.count))
         };
         let copies: Vec<_> = intact.iter().map(|label| label.segments[0]).filter(is_copy).collect();
+
         // Files from after a compaction lack the values that other files, which may not have been uploaded, supersede.
         let (continuing, others): (Vec<_>, Vec<_>) = intact
             .into_iter()
             .filter(|label| label.attempt > attempt && label.end > end)
             .partition(|label| label.swaps == swaps && label.segments[0].base_offset >= end);
         continuing.iter().for_each(|label| merge(&mut manifest, label));
+
         let unusable = others.iter().filter(|label| label.end > manifest.end).map(|label| label.segments[0].name());
         if let Some(name) = unusable.chain(unlabelled.into_iter().filter(|name| name.attempt() > attempt)).next() {
             let key = self.folder.key(self.id, name);
@@ -147,6 +155,7 @@ impl Listed {
                 ending(&manifest)
             ));
         }
+
         let continuing = continuing.iter().map(|label| label.segments[0]);
         place(self, &mut manifest, present.into_iter().chain(copies).chain(continuing).chain(missing.iter().copied()));
         Ok(manifest)
@@ -175,7 +184,8 @@ fn merge(manifest: &mut Manifest, label: &Manifest) {
     manifest.end = manifest.end.max(label.end);
     manifest.log_start_offset = manifest.log_start_offset.max(label.log_start_offset);
     if label.configured > manifest.configured {
-        (manifest.config, manifest.configured) = (label.config.clone(), label.configured);
+        manifest.config = label.config.clone();
+        manifest.configured = label.configured;
     }
     manifest.gaps.extend(&label.gaps);
     manifest.gaps.sort_cold_by_key(|gap| (gap.from, Reverse(gap.next)));

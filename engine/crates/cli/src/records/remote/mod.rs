@@ -114,7 +114,8 @@ impl RemoteTopic {
     pub(super) fn warn_of_damage(&self, output: &Output) {
         let damage = self.damage.lock();
         for ((partition, _), Skipped { offsets, error }) in &damage.skipped {
-            let (first, last) = (offsets.start, offsets.end.0 - 1);
+            let first = offsets.start;
+            let last = offsets.end.0 - 1;
             output.note(&format!("warning: offsets {first} to {last} of {}/{partition} are lost: {error}", self.name));
         }
         for error in &damage.scanned {

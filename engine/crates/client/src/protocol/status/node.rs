@@ -60,7 +60,9 @@ impl NodeReport {
     pub fn redact(&mut self, shows_partition: impl Fn(&str) -> bool, shows_group: impl Fn(&str) -> bool) {
         // A client of release 0.4.0 would reject the whole report.
         self.stored_bytes = None;
-        self.stalled_partition.take_if(|name| !shows_partition(name));
+        if self.stalled_partition.as_deref().is_some_and(|name| !shows_partition(name)) {
+            self.stalled_partition = None;
+        }
         for failing in &mut self.failing {
             if !failing.partition.as_deref().is_none_or(&shows_partition)
                 || !failing.group.as_deref().is_none_or(&shows_group)

@@ -168,10 +168,8 @@ impl<'a> Comparison<'a> {
 
     fn has_identical_batches(&self) -> bool {
         let [source, copy] = &self.cursors;
-        let (Some((header, batch)), Some((copy_header, copy_batch))) = (source.batches.front(), copy.batches.front())
-        else {
-            return false;
-        };
+        let Some((header, batch)) = source.batches.front() else { return false };
+        let Some((copy_header, copy_batch)) = copy.batches.front() else { return false };
         source.records.is_empty()
             && copy.records.is_empty()
             && header.base_offset >= self.offsets.start
@@ -289,6 +287,7 @@ impl<'a> Comparison<'a> {
         if verdict == Verdict::Equal && !is_conclusive && can_widen {
             return None;
         }
+
         let reason = if let Some(deleted) = self.deleted.filter(|_| !is_conclusive) {
             Some(format!(
                 "Walrus has deleted offsets {} to {}, which the source still has",

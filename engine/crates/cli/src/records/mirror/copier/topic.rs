@@ -149,15 +149,18 @@ impl TopicCopy {
                 chunks.extend(self.chunk(data, sent_ms, shared)?);
             }
         }
+
         self.compare_tails(&unconfirmed, source, destination, shared)?;
         // The times go first. Otherwise a kill could leave a new copy with records, but of an unknown age.
         self.save_times(destination)?;
         destination.append(&mut self.mirror, &chunks)?;
         shared.count(&chunks);
+
         if !out_of_range.is_empty() {
             starts.extend(self.log_starts(&out_of_range, source, shared)?);
         }
         destination.trim(&mut self.mirror, &starts)?;
+
         for (index, offset) in last_stable {
             self.partitions.entry(index).or_default().goal.get_or_insert(offset);
             self.planned.set_lag(index, offset - self.end(index));
@@ -216,6 +219,7 @@ impl TopicCopy {
         let name = &self.planned.topic.name;
         let partition = self.partitions.entry(index).or_default();
         partition.time_lag.observe(sent_ms, start, data.log_start_offset, data.last_stable_offset);
+
         let unreadable = |offset: i64, problem: &str| {
             Failure::Refused(format!(
                 "the source's batch at offset {offset} of {name}/{index} {problem}; delete it there with \
@@ -227,6 +231,7 @@ impl TopicCopy {
         if is_old(&records) {
             return Err(unreadable(start, "has a message format from before Kafka 0.11"));
         }
+
         let mut end = start;
         let mut bytes = 0;
         let mut is_compacted = false;
@@ -241,6 +246,7 @@ impl TopicCopy {
             partition.last_batch =
                 batch[LEADER_EPOCH_AT..].first_chunk().map(|epoch| (end, i32::from_be_bytes(*epoch)));
         }
+
         if let Some(retention) = self.planned.settings.tombstone_retention()
             && is_compacted
             && !shared.allows_missed_deletes
@@ -253,6 +259,7 @@ impl TopicCopy {
                 show_duration(retention)
             )));
         }
+
         let batches = committed(records.slice(..bytes), data.aborted_transactions.unwrap_or_default());
         Ok((end > start).then_some(Chunk { partition: index, offsets: start..end, batches }))
     }

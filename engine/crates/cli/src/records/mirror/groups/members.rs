@@ -19,6 +19,7 @@ pub(super) fn assigned_topics(cluster: &mut Cluster, group: &ListedGroup) -> Res
     if !has_members(group) {
         return Ok(Some(topics));
     }
+
     let coordinator = To::Coordinator(&group.group_id);
     let ids = vec![group.group_id.clone()];
     let message = format!("failed to describe group `{}`", cell(&group.group_id));
@@ -27,6 +28,7 @@ pub(super) fn assigned_topics(cluster: &mut Cluster, group: &ListedGroup) -> Res
         Err(error) if error.code() == Some(ResponseError::GroupIdNotFound) => Ok(false),
         result => result.map(|()| ["Stable", "Empty"].contains(&state)),
     };
+
     if is_share_group(group) {
         for described in cluster.call(coordinator, &ShareGroupDescribeRequest::default().with_group_ids(ids))?.groups {
             if !is_stable(described.error_code, &described.group_state)? {
@@ -38,6 +40,7 @@ pub(super) fn assigned_topics(cluster: &mut Cluster, group: &ListedGroup) -> Res
         }
         return Ok(Some(topics));
     }
+
     if group.group_type.eq_ignore_ascii_case("consumer") {
         for described in cluster.call(coordinator, &ConsumerGroupDescribeRequest::default().with_group_ids(ids))?.groups
         {
@@ -49,6 +52,7 @@ pub(super) fn assigned_topics(cluster: &mut Cluster, group: &ListedGroup) -> Res
         }
         return Ok(Some(topics));
     }
+
     for described in cluster.call(coordinator, &DescribeGroupsRequest::default().with_groups(ids))?.groups {
         if !is_stable(described.error_code, &described.group_state)? {
             return Ok(None);

@@ -51,6 +51,7 @@ impl Transfer {
     ) -> Result<Self, Failure> {
         let copies = groups.in_walrus(pool)?;
         groups.unreadable().chain(copies.unreadable()).for_each(|it| review.obstacles().add(it.reason().to_owned()));
+
         let mut changes = Vec::new();
         for (name, group) in &groups.by_name {
             let Some(copy) = copies.by_name.get(name).filter(|_| !group.offsets.is_empty()) else { continue };
@@ -59,10 +60,12 @@ impl Transfer {
                 review.obstacles().add_name(&cause, name, "delete them there with `group delete`");
                 continue;
             }
+
             let offsets = missing_offsets(name, group, copy, layouts, review);
             if copy.has_members && !offsets.is_empty() {
                 review.obstacles().add_name("these groups have members in Walrus", name, "stop their consumers");
             }
+
             // Kafka also accepts the settings of the other kinds of group, which have no effect on this one.
             let is_unknown = |setting: &&String| {
                 !copy.settings.contains_key(*setting)
@@ -71,6 +74,7 @@ impl Transfer {
             for setting in group.overrides.iter().filter(is_unknown) {
                 review.reject(&Rejection::unknown(setting), &format!("share group {name}"));
             }
+
             let mut values: BTreeMap<String, String> =
                 group.settings_unlike(copy).map(|(name, value)| (name.to_owned(), value.to_owned())).collect_ordered();
             let is_promoted = |topic: &String| settings.get(topic).is_some_and(|it| it.source().takes_dead_letters());
@@ -86,6 +90,7 @@ impl Transfer {
                 dead_letter_topic,
             });
         }
+
         let mut transfer = Transfer { changes };
         transfer.check_permissions(pool, review)?;
         transfer.validate_settings(pool, review)?;
@@ -183,6 +188,7 @@ fn missing_offsets(
         let Some(log) = layouts[topic].source().partitions().get(partition as usize) else { continue };
         let place =
             || format!("{} `{}` is at offset {} of {topic}/{partition}", group.kind.name(), cell(name), wanted.offset);
+
         let present = copy.position(topic, partition);
         match present.map(|present| present.offset).filter(|offset| *offset > wanted.offset.max(log.log_start)) {
             // A share group starts at the end, so a trial run alone would make it skip all waiting records.
@@ -197,6 +203,7 @@ fn missing_offsets(
             None if present.is_some_and(|present| present == wanted || present.offset > wanted.offset) => {}
             None => drop(missing.entry(topic.to_owned()).or_default().insert(partition, wanted.clone())),
         }
+
         if wanted.metadata.len() > METADATA_BYTES_MAX {
             let cause = format!("these groups have committed more than {METADATA_BYTES_MAX} bytes of metadata");
             review.obstacles().add_name(&cause, name, "commit their offsets with less");
@@ -206,6 +213,7 @@ fn missing_offsets(
             review.warnings().add(format!("{}, outside the log ({log}), so its auto.offset.reset applies", place()));
         }
     }
+
     for (topic, offsets) in group.offsets.iter().filter(|_| group.kind == Kind::Share) {
         if offsets.len() < layouts[topic].source().partitions().len() {
             let cause = "share.auto.offset.reset applies, as in the source, where these groups have no start offset";

@@ -170,6 +170,7 @@ fn check_report(id: NodeId, report: &NodeReport, all: &mut Vec<Problem>) {
     if let Some(problem) = &report.tiering_problem {
         add(ProblemKind::BucketUnusable, &format!("{TIERING_NOTICE}: {problem}"));
     }
+
     for name in &report.expired_certificates {
         let file = match name.as_str() {
             "listener" => "--tls-cert".to_owned(),
@@ -179,6 +180,7 @@ fn check_report(id: NodeId, report: &NodeReport, all: &mut Vec<Problem>) {
         let text = format!("{file} of node {id} or its issuer has expired, so new connections fail; renew it");
         all.push(Problem { node_id: Some(id), ..of_cluster(ProblemKind::CertificateExpired, text) });
     }
+
     let minutes = report.stalled_ms / 60_000;
     if minutes >= STALLED_MINUTES {
         let name = report.stalled_partition.as_deref();
@@ -188,6 +190,7 @@ fn check_report(id: NodeId, report: &NodeReport, all: &mut Vec<Problem>) {
         );
         all.push(Problem { node_id: Some(id), ..of_partitions(ProblemKind::TransactionStalled, name, 1, text) });
     }
+
     all.extend(report.failing.iter().map(|failing| of_failing(id, failing)));
 }
 
@@ -225,7 +228,9 @@ fn check_partitions(impaired: &ImpairedPartitions, all: &mut Vec<Problem>) {
         let such_as = if *count > 1 { ", such as" } else { ":" };
         let example = first.map(|name| format!("{such_as} {}", full_name(name))).unwrap_or_default();
         let text = format!("{}{example}{remedy}", partitions(*count, adjective));
-        all.extend((*count > 0).then(|| of_partitions(kind, first, *count, text)));
+        if *count > 0 {
+            all.push(of_partitions(kind, first, *count, text));
+        }
     };
     let ImpairedPartitions { unavailable, under_replicated, lost } = impaired;
     add(ProblemKind::PartitionsUnavailable, unavailable, "unavailable", "; `topic describe` shows the nodes to start");
@@ -235,8 +240,16 @@ fn check_partitions(impaired: &ImpairedPartitions, all: &mut Vec<Problem>) {
 }
 
 fn of_cluster(kind: ProblemKind, text: String) -> Problem {
-    let (severity, runbook) = (kind.severity(), kind.runbook().to_owned());
-    Problem { kind, severity, node_id: None, topic: None, partition: None, count: 1, text, runbook }
+    Problem {
+        kind,
+        severity: kind.severity(),
+        node_id: None,
+        topic: None,
+        partition: None,
+        count: 1,
+        text,
+        runbook: kind.runbook().to_owned(),
+    }
 }
 
 /// `text` follows "node N".
