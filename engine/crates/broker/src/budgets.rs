@@ -83,6 +83,7 @@ impl Broker {
                 rows.push(UserUsage { user: user.to_owned(), resource: resource.to_owned(), used: used as u64 });
             }
         };
+
         // A resource that has a quota is named like its flag.
         let flag = |kind: QuotaKind| kind.key().flag;
         let budgets = [
@@ -106,16 +107,19 @@ impl Broker {
                 }
             }
         }
+
         let mut share_state = BTreeMap::<String, usize>::new();
         for share in self.groups.share_budgets().iter().flat_map(|budget| budget.shares()) {
             *share_state.entry(share.user().unwrap_or_default().to_owned()).or_default() += share.held();
         }
         share_state.iter().for_each(|(user, bytes)| add(user, "share-state-bytes", *bytes));
+
         for (user, held) in self.context.owners.all() {
             add(&user, flag(QuotaKind::Partitions), held.partitions);
             add(&user, flag(QuotaKind::StorageBytes), held.sealed_bytes as usize);
             add(&user, "cursors", held.cursors);
         }
+
         rows
     }
 }

@@ -52,6 +52,7 @@ impl Broker {
         let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(self.context.config.max_fetch_wait_ms));
         let deadline = Instant::now() + wait;
         let leader_deadline = deadline + self.context.request_timeout();
+
         loop {
             let observed = partition.route_and_last();
             match self.log.read(partition, request).await.map(|read| read.records) {
@@ -90,7 +91,8 @@ impl Broker {
                             let since = Instant::now();
                             let wait = deadline.saturating_duration_since(since);
                             let wait_ms = wait_ms.map(|_| wait.as_millis() as u64);
-                            let (topic, offset) = (&*partition.name, request.offset);
+                            let topic = &*partition.name;
+                            let offset = request.offset;
                             let fetch = BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms, format };
                             let outcome =
                                 self.forward_to_leader(&fetch, partition, node_id, reply_bytes_max, wait).await;
@@ -102,6 +104,7 @@ impl Broker {
                         }
                         Route::Here | Route::Wait => {}
                     }
+
                     if Instant::now() >= leader_deadline || self.context.lease.is_isolated() {
                         return Err(error.into());
                     }

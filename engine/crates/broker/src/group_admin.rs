@@ -50,7 +50,8 @@ impl Broker {
             let Some(end) = state.partition_by_id(id).map(|info| ends.get(info)) else { return Vec::new() };
             let row = |positions: &Positions| {
                 let offset = Offset(*positions.offsets.get(&id)? as u64);
-                let (group, kind) = (positions.group.clone(), GroupKind::Kafka { members: positions.members });
+                let group = positions.group.clone();
+                let kind = GroupKind::Kafka { members: positions.members };
                 Some(GroupStatus { group, partition: None, offset, lag: end.records_from(offset), lag_ms: None, kind })
             };
             consumers.iter().filter_map(row).collect()
@@ -90,6 +91,7 @@ impl Broker {
         if !known.iter().flat_map(|positions| positions.offsets.keys()).any(|id| reads(*id)) {
             return Ok(false);
         }
+
         let (log_start_offset, high_watermark) = self.bounds_from_leader(name).await?;
         let offset = match to {
             SeekTo::First => log_start_offset,
@@ -100,6 +102,7 @@ impl Broker {
         if !(log_start_offset..=high_watermark).contains(&offset) {
             return Err(BrokerError::out_of_range(log_start_offset, high_watermark));
         }
+
         let set = BrokerRequest::SetPosition { topic: &internal.name, group, partition_id: partition.id, offset };
         self.handle(set, context).await.map(|_| true)
     }

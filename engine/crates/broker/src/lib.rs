@@ -241,12 +241,14 @@ impl Broker {
         if is_topic_wide && let Some(partitions) = self.all_partitions(request.topic()).await? {
             return self.handle_on_all_partitions(request, partitions, context).await;
         }
+
         if let BrokerRequest::Seek { topic, group, to } = request
             && is_client
             && Box::pin(self.seek_consumers(topic, group, to, context)).await?
         {
             return Ok(BrokerResponse::Done);
         }
+
         match request {
             BrokerRequest::Next { topic, .. }
             | BrokerRequest::Seek { topic, .. }
@@ -294,6 +296,7 @@ impl Broker {
             BrokerRequest::Next { .. } => 2 * self.context.request_timeout(),
             _ => Duration::ZERO,
         };
+
         loop {
             let partition = self.log.partition(name).await?;
             let (route, number) = partition.route_and_last();
@@ -318,6 +321,7 @@ impl Broker {
                 }
                 (Route::Node(_), Origin::Node) => return Ok(BrokerResponse::NotLeader),
             }
+
             if Instant::now() >= deadline {
                 return Err(BrokerError::no_leader());
             }
@@ -397,7 +401,8 @@ impl Broker {
     ) -> Result<T, BrokerError> {
         let partition = self.log.partition(request.topic()).await?;
         let route = partition.route();
-        if let (Route::Node(node_id), Origin::Client) = (route, origin)
+        if let Route::Node(node_id) = route
+            && origin == Origin::Client
             && let Ok(ForwardOutcome::Answered(BrokerResponse::Json(json))) =
                 self.forward_to_leader(&request, &partition, node_id, 0, Duration::ZERO).await
         {

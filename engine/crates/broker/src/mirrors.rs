@@ -65,7 +65,9 @@ pub async fn promote(broker: &Arc<Broker>, name: &str, source: &str, ends: Vec<O
         mirror.promoted = true;
         tracing::info!(topic = name, "promoting a mirror at a client's request");
         let mut changes = vec![ConfigChange::Replace(Box::new(config))];
-        changes.extend((!ends.is_empty()).then_some(ConfigChange::PromotedEnds(ends)));
+        if !ends.is_empty() {
+            changes.push(ConfigChange::PromotedEnds(ends));
+        }
         let command = Command::ConfigureTopic { name: name.to_owned(), id, configured: Some(configured), changes };
         topics::propose_and_apply(broker, command).await?;
     }

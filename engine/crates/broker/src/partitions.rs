@@ -60,7 +60,8 @@ impl Broker {
                 Err(BrokerError::new(ErrorKind::BadRequest, text))
             }
             _ => {
-                let (mut is_done, mut missing) = (false, None);
+                let mut is_done = false;
+                let mut missing = None;
                 for number in 0..partitions {
                     let name = format!("{}/{number}", request.topic());
                     match Box::pin(self.handle(request.with_topic(&name), context)).await {

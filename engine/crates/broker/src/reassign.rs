@@ -67,11 +67,13 @@ pub async fn reassign(
     if is_resized && !may_resize {
         return Err(invalid("the request would change the replication factor, but does not allow that".into()));
     }
+
     tracing::info!(topic, partitions = assignments.len(), is_resized, "reassigning at a client's request");
     if let Some(command) = resize {
         reject_internal(topic)?;
         propose_and_apply(broker, command).await?;
     }
+
     let remaining = || broker.context.metadata.view(|state| handovers(state, topic, &assignments));
     for _ in 0..ATTEMPTS {
         balancer::request(log, remaining()).await;
@@ -80,6 +82,7 @@ pub async fn reassign(
             return Ok(());
         }
     }
+
     let done = if is_resized { "the replication factor has changed, but " } else { "" };
     let text = format!("{done}not all partitions have moved; check that the nodes are ready, and try again");
     Err(BrokerError::new(ErrorKind::Timeout, text))
@@ -98,12 +101,14 @@ fn validate(
     let unknown = |text: String| BrokerError::new(ErrorKind::UnknownTopic, text);
     let topic = state.topics.get(name).ok_or_else(|| unknown("the topic does not exist".into()))?;
     let Some(count) = assignments.first().map(|first| first.replicas.len()) else { return Ok(Plan::default()) };
+
     let is_resized = count != state.target_replicas(&topic.config);
     let replicas = if is_resized { count as u32 } else { topic.config.replicas };
     if count > state.members() {
         let text = format!("{count} replicas need as many nodes, but the cluster has {}; list fewer", state.members());
         return Err(invalid(text));
     }
+
     let mut indices = HashSet::new();
     let mut planned = Vec::new();
     for assignment @ Assignment { index, .. } in assignments {
@@ -120,9 +125,11 @@ fn validate(
         if nodes.len() < count {
             return Err(invalid(format!("partition {index} lists an unknown node, or a node twice")));
         }
+
         if !is_resized && assignment.is_in_effect(partition) {
             continue;
         }
+
         let expected = expected_replicas(state, unreachable, replicas, *leader);
         if expected.is_empty() {
             let text = "it is down or leaving, or too few other nodes are running";
@@ -133,16 +140,11 @@ fn validate(
         // lists.
         let keeps_size = !is_resized && partition.last().replicas.len() == expected.len();
         if keeps_size && !assignment.matches(&expected) {
-            let lists = state.nodes.keys().map(|leader| expected_replicas(state, unreachable, replicas, *leader));
-            let lists = lists.filter(|list| !list.is_empty());
-            let lists: Vec<Vec<u64>> = lists.map(|list| list.iter().map(|node_id| node_id.0).collect()).collect();
-            return Err(invalid(format!(
-                "the cluster chooses the followers, so partition {index} needs one of the replica lists {lists:?}; to \
-                 empty a node, use `walrus-cli leave`"
-            )));
+            return Err(wrong_followers(state, unreachable, replicas, *index));
         }
         planned.push(Assignment { index: *index, replicas: expected });
     }
+
     if is_resized && indices.len() < topic.partitions.len() {
         return Err(invalid(
             "the replication factor belongs to the topic; to change it, list all its partitions".into(),
@@ -155,6 +157,17 @@ fn validate(
         changes: vec![ConfigChange::Replace(Box::new(TopicConfig { replicas, ..topic.config.clone() }))],
     });
     Ok(Plan { resize, assignments: planned })
+}
+
+/// Returns the error for a partition whose followers the cluster would not choose. It names the valid replica lists.
+fn wrong_followers(state: &State, unreachable: &BTreeSet<NodeId>, replicas: u32, index: u32) -> BrokerError {
+    let lists = state.nodes.keys().map(|leader| expected_replicas(state, unreachable, replicas, *leader));
+    let lists = lists.filter(|list| !list.is_empty());
+    let lists: Vec<Vec<u64>> = lists.map(|list| list.iter().map(|node_id| node_id.0).collect()).collect();
+    invalid(format!(
+        "the cluster chooses the followers, so partition {index} needs one of the replica lists {lists:?}; to empty a \
+         node, use `walrus-cli leave`"
+    ))
 }
 
 /// Returns the handovers for the assignments that are not in effect, by current leader.

@@ -151,6 +151,7 @@ impl<'a> AppendRouter<'a> {
                     );
                 }
             }
+
             // The node leads all these partitions, so watching one is enough to notice that it was deposed.
             let partition = indices.first().and_then(|index| self.groups[*index].partition.clone().ok());
             let broker = Arc::clone(broker);
@@ -168,12 +169,14 @@ impl<'a> AppendRouter<'a> {
                 (indices, outcome)
             });
         }
+
         let mut moved = false;
         while let Some(done) = tasks.join_next().await {
             let Ok((indices, outcome)) = done else { continue };
             unanswered.retain(|index| !indices.contains(index));
             moved |= self.record_outcome(&indices, outcome);
         }
+
         // A task that panicked may have sent its groups.
         for index in unanswered {
             self.groups[index].reject(BrokerError::append_outcome_unknown());
@@ -228,6 +231,7 @@ impl PartitionWrite<'_> {
                 self.look_up(broker, session).await;
                 continue;
             };
+
             // Check the record sizes here, so that only an oversized record is rejected. The leader checks them too,
             // but it would also reject all the records that follow it.
             let rules = partition.append_rules();
@@ -238,6 +242,7 @@ impl PartitionWrite<'_> {
                     continue;
                 }
             }
+
             self.tried = Some(partition.route_and_last());
             match broker.log.append(&partition, Payload::Records(&self.rest[..self.admitted], self.take)) {
                 Ok(accepted) => {

@@ -72,12 +72,14 @@ async fn register_as(
     reject_reserved(name)?;
     // The internal topic always gets its own settings, because its partition count determines each group's coordinator.
     let settings = if name == GROUPS.name { GROUPS.settings(&broker.context) } else { settings };
+
     if broker.log.partitions().get(name).is_some() {
         broker.log.catch_up().await?;
         if broker.log.partitions().get(name).is_some() {
             return check_settings(broker, name, settings).map(|()| false);
         }
     }
+
     if settings.partitions.is_some_and(|partitions| partitions > PARTITIONS_MAX) {
         let text = format!("a topic can have at most {PARTITIONS_MAX} partitions");
         return Err(BrokerError::new(ErrorKind::BadRequest, text));
@@ -94,6 +96,7 @@ async fn register_as(
             "a topic cannot be called `.` or `..`; choose another name",
         ));
     }
+
     let config = if name == GROUPS.name {
         config_of(&broker.context.config, settings)
     } else {
@@ -116,6 +119,7 @@ pub async fn create(
     reject_reserved(name)?;
     let node = &broker.context.config;
     broker.log.catch_up().await?;
+
     let defaults = broker.setting_defaults();
     let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
     let requested = TopicConfig { owner: user.map(str::to_owned), ..requested };
@@ -124,6 +128,7 @@ pub async fn create(
     }
     settings::tiering::check_store(broker, None, &requested).await?;
     let config = if name == GROUPS.name { config_of(node, GROUPS.settings(&broker.context)) } else { requested };
+
     let exists = || BrokerError::new(ErrorKind::TopicExists, format!("topic {name} already exists"));
     if broker.log.partitions().get(name).is_some() {
         return Err(exists());
@@ -175,8 +180,14 @@ pub(crate) async fn propose_creation(broker: &Broker, name: &str, config: TopicC
     } else {
         Some(broker.partition_limit.reserve(&broker.log, config.owner.as_deref(), config.partitions).await?)
     };
-    let (placement, others) = (Placement::default(), Vec::new());
-    let command = Command::CreateTopic { name: name.to_owned(), config, placement, others, at_ms: now_ms() };
+
+    let command = Command::CreateTopic {
+        name: name.to_owned(),
+        config,
+        placement: Placement::default(),
+        others: Vec::new(),
+        at_ms: now_ms(),
+    };
     let outcome = broker.context.metadata.propose(command).await?;
     // Wait even if another request created the topic first, because this node may not have opened it yet.
     broker.log.wait_reconciled().await;
@@ -256,11 +267,19 @@ pub async fn add_partitions(broker: &Broker, name: &str, partitions: u32) -> Res
             format!("{name} has {existing} partitions; the new count must be higher, and at most {PARTITIONS_MAX}");
         return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
+
     broker.admit_partitions(topic.config().owner.as_deref(), partitions - existing).await?;
     let _reserved =
         broker.partition_limit.reserve(&broker.log, topic.config().owner.as_deref(), partitions - existing).await?;
-    let (name, placements, at_ms) = (name.to_owned(), Vec::new(), now_ms());
-    propose_admitted(broker, Command::AddPartitions { name, id: topic.id, partitions, placements, at_ms }).await
+
+    let command = Command::AddPartitions {
+        name: name.to_owned(),
+        id: topic.id,
+        partitions,
+        placements: Vec::new(),
+        at_ms: now_ms(),
+    };
+    propose_admitted(broker, command).await
 }
 
 /// Rejects a client's attempt to write to, change or delete an internal topic.
@@ -287,12 +306,14 @@ pub async fn configure(
         .metadata
         .view(|state| state.topics.get(name).map(|topic| (topic.id, Some(topic.configured), topic.config.clone())));
     let (id, configured, current) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
+
     let config = super::owner::alter(broker, current.clone(), changes)?;
     settings::tiering::check_change(broker, name, &current, &config)?;
     settings::tiering::check_store(broker, Some(&current), &config).await?;
     if validate_only {
         return Ok(());
     }
+
     // Skip the proposal if nothing changes, because MirrorMaker and operators repeat the same settings periodically.
     // Still wait below: this may be the retry of a request that timed out before all leaders had applied the settings.
     if config != current {

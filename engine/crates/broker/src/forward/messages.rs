@@ -284,13 +284,15 @@ pub(crate) fn take_response(mut body: Bytes) -> Option<Result<BrokerResponse, Br
     let response = match body.try_get_u8().ok()? {
         DONE => BrokerResponse::Done,
         RECORD => {
-            let (partition, offset) = (body.try_get_u32_le().ok()?, Offset(body.try_get_u64_le().ok()?));
+            let partition = body.try_get_u32_le().ok()?;
+            let offset = Offset(body.try_get_u64_le().ok()?);
             BrokerResponse::Record { partition, offset, payload: body }
         }
         NO_RECORD => BrokerResponse::NoRecord,
         JSON => BrokerResponse::Json(body),
         RECORDS => {
-            let (next_offset, count) = (Offset(body.try_get_u64_le().ok()?), body.try_get_u64_le().ok()?);
+            let next_offset = Offset(body.try_get_u64_le().ok()?);
+            let count = body.try_get_u64_le().ok()?;
             let chunks = if body.is_empty() { Vec::new() } else { vec![body.into()] };
             BrokerResponse::Records(read::Records { next_offset, count, chunks })
         }

@@ -69,6 +69,7 @@ async fn copy_from(broker: &Broker, source: &Arc<Partition>, dead: &DeadRecords)
     if let Some(error) = found.error.filter(|_| found.bytes == 0 && found.skipped.is_empty()) {
         return Err(error);
     }
+
     let bytes_max =
         target.append_rules().max_batch_bytes.map_or(broker.context.config.max_frame_bytes, |it| it as usize);
     let copied = Copied { finished: found.skipped, ..Copied::default() };
@@ -80,6 +81,7 @@ async fn copy_from(broker: &Broker, source: &Arc<Partition>, dead: &DeadRecords)
             && decode(&broker.log, &header, |decoder| letters.add_batch(&header, batch, &found.acquired, decoder))
                 .await?;
     }
+
     let Letters { batch, mut copied, .. } = letters;
     if is_complete {
         copied.end = found.end;
@@ -141,6 +143,7 @@ impl Letters<'_> {
             if within(wanted, offset.max(self.copied.end)..offset + 1).next().is_none() {
                 continue;
             }
+
             // A compressed record can be far larger than its batch, so its size is checked before it is read.
             let record = if self.dead.settings.get(Key::COPIES_RECORD) == "false" {
                 EntireRecord { time_ms, ..EntireRecord::default() }
@@ -176,6 +179,7 @@ impl Letters<'_> {
             // delete a letter with an old timestamp at once.
             ("__dlq.errors.timestamp", &record.time_ms.to_string()),
         ];
+
         let original = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
         let mut buffer = Vec::new();
         let headers = Headers::encode(
@@ -188,6 +192,7 @@ impl Letters<'_> {
             value: record.value.as_deref(),
             headers,
         };
+
         let bytes = HEADER_BYTES + letter.bytes_max();
         if bytes > self.bytes_max {
             self.reject(offset, bytes);
@@ -196,6 +201,7 @@ impl Letters<'_> {
         if self.batch.count() > 0 && self.batch.records().len() + bytes > self.bytes_max.min(COPY_BYTES) {
             return false;
         }
+
         self.batch.push(&letter);
         self.copied.end = offset + 1;
         self.copied.finished.push(offset..offset + 1);

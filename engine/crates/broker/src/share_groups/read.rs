@@ -109,6 +109,7 @@ pub(super) async fn read(
         let is_stuck = reading.found.end <= offsets.start && reading.bytes_left > 0;
         reading.found.error = read.err().or_else(|| is_stuck.then(BrokerError::no_leader));
     }
+
     let Found { bytes, end, error, skipped, .. } = &reading.found;
     if format == RecordFormat::Kafka && *bytes == 0 && error.is_none() && !skipped.is_empty() {
         // None of the locked offsets had a record, so look ahead for more offsets to skip. Otherwise each batch of a
@@ -152,7 +153,9 @@ impl Reading<'_> {
         for chunk in records.buffers() {
             batches.extend(kafka::batches(chunk).map(|(header, batch)| (header, chunk.slice_ref(batch))));
         }
-        let (log, partition) = (&self.broker.log, self.partition);
+
+        let log = &self.broker.log;
+        let partition = self.partition;
         let undecodable = |error| log.failed_read(partition, request, ReadError::Rejected(error));
         let earlier_end = std::mem::replace(&mut self.found.end, request.offset);
         self.skip_to(records.first_offset());
@@ -186,6 +189,7 @@ impl Reading<'_> {
         if wanted == 0 || !self.fits(expected_bytes) {
             return Ok(false);
         }
+
         if should_thin || header.visible_count() < header.span() {
             for hole in decode(&self.broker.log, header, |decoder| holes(header, &batch, locked, decoder)).await? {
                 self.acquire_to(hole.start);
@@ -193,6 +197,7 @@ impl Reading<'_> {
             }
         }
         self.acquire_to(end);
+
         let acquired = &self.found.acquired;
         if within(acquired, base..end).next().is_none() {
             return Ok(true);

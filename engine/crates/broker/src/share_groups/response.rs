@@ -113,6 +113,7 @@ impl Response {
     ) -> Self {
         let StepReply { is_member, lock_duration, reads_committed, partitions } = reply;
         let deadline = Instant::now() + (lock_duration / READ_SHARE_OF_LOCK).min(READ_TIME_MAX);
+
         let mut outcomes = Vec::with_capacity(wanted.len());
         let mut corrections = Vec::new();
         let mut slow_read = None;
@@ -139,12 +140,14 @@ impl Response {
                     }
                 }
             }
+
             // Drop the records if they exceed the space that is left and the response already has others. A client that
             // cannot receive more than it asked for would fail on every such response, and use up the deliveries of
             // these records.
             if bytes > 0 && found.bytes > bytes_left {
                 found = Found::default();
             }
+
             if let Some(ErrorKind::OffsetOutOfRange { log_start_offset, .. }) = found.error.as_ref().map(|it| it.kind) {
                 found.skipped.push(Offset(0)..log_start_offset);
             }
@@ -153,10 +156,12 @@ impl Response {
                 let skipped = std::mem::take(&mut found.skipped);
                 corrections.push((partition.id, PartitionStep { sent_end: found.end, skipped, ..Default::default() }));
             }
+
             bytes += found.bytes;
             let partition = Arc::clone(partition);
             outcomes.push(Outcome { partition, ack_error: reply.ack_error, found, has_locks: reply.has_locks });
         }
+
         let exchange = Exchange { is_member, lock_duration, outcomes, ..Exchange::default() };
         Response { exchange, corrections, slow_read }
     }

@@ -157,6 +157,7 @@ impl ShareSession {
             if let Some(ahead) = &ahead {
                 wanted.sort_by_key(|it| it.partition.id != ahead.partition_id);
             }
+
             let (reply, is_inconclusive) = self.step(wanted, max_records.min(self.records_max)).await?;
             if let Some(index) = reply.partitions.iter().position(|reply| !reply.acquired.is_empty()) {
                 self.last_served = wanted[index].partition.id;
@@ -164,6 +165,7 @@ impl ShareSession {
             let Response { exchange, corrections, slow_read } =
                 Response::read(&self.broker, self.format, wanted, reply, max_bytes, ahead).await;
             let mut exchange = Exchange { is_inconclusive, ..exchange };
+
             let records = exchange.outcomes.iter().map(|outcome| outcome.found.count()).sum();
             let is_partial = !corrections.is_empty();
             self.records_max = next_records_max(self.records_max, records, exchange.bytes(), max_bytes, is_partial);
@@ -172,11 +174,13 @@ impl ShareSession {
             for Outcome { partition, found, .. } in exchange.outcomes.iter().filter(|it| it.found.bytes == 0) {
                 found.error.iter().for_each(|error| self.stalls.on_failed_read(partition.id, error.clone()));
             }
+
             // If there are records, respond at once. The correction needs a commit of its own, and continues in the
             // background.
             if exchange.bytes() > 0 || max_records == 0 {
                 return Ok(exchange);
             }
+
             let has_ack_error = exchange.outcomes.iter().any(|it| it.ack_error.is_some());
             let acquiring = || wanted.iter().filter(|it| it.acquires).map(|it| it.partition.id);
             // Other sessions may take the records during each slow read, so even that wait needs a limit.
@@ -190,6 +194,7 @@ impl ShareSession {
             } else {
                 return Ok(exchange);
             };
+
             let continues = match correction {
                 // None of the locked offsets gave a record, but the next ones or the other partitions may.
                 Some(correction) => correction.await.unwrap_or(false) && !has_ack_error && Instant::now() < deadline,
@@ -266,6 +271,7 @@ impl ShareSession {
         if self.partitions.len() > wanted.len() {
             self.partitions.retain(|_, waiters| waiters.partition.route() != Route::Deleted);
         }
+
         let waiters: Vec<_> = wanted.iter().map(|it| self.waiters_of(&it.partition)).collect();
         let partitions = wanted.iter_mut().map(|Wanted { partition, acks, acquires }| {
             let acquires = *acquires && !self.stalls.contains(partition.id);
@@ -273,6 +279,7 @@ impl ShareSession {
         });
         let mut step = Step { max_records, partitions: partitions.collect(), ..self.empty_step() };
         let observed = add_bounds(&self.broker, &mut step, &waiters, self.format).await;
+
         let deadline = retry_deadline(&self.broker);
         let first = self.token.request + 1;
         loop {
@@ -282,6 +289,7 @@ impl ShareSession {
             self.token.request += 1;
             step.token = self.token;
             step.returned = first..self.token.request;
+
             if let Some(reply) = send_step(&self.broker, &step, deadline).await {
                 record(&waiters, &observed, &reply);
                 self.record_reply(&step, &observed, &reply);
@@ -291,6 +299,7 @@ impl ShareSession {
                 });
                 return Ok((reply, is_inconclusive));
             }
+
             if !may_retry(&self.broker, deadline).await {
                 self.correct(
                     first,
@@ -337,6 +346,7 @@ impl ShareSession {
         let unsettled = broker.share_groups.unsettled.subscribe();
         let corrections = self.corrections.clone();
         let correcting = (!closes).then(|| corrections.subscribe());
+
         tokio::spawn(async move {
             let _running = (unsettled, correcting);
             if closes {
@@ -344,6 +354,7 @@ impl ShareSession {
                 // for records that were never sent.
                 corrections.closed().await;
             }
+
             let observed = add_bounds(&broker, &mut step, &waiters, format).await;
             let deadline = retry_deadline(&broker);
             loop {

@@ -62,7 +62,8 @@ impl Status {
 
     /// Like [`Status::cluster`], but asks the other nodes only for the state of their replicas.
     pub async fn scraped(&self) -> Scraped {
-        let (context, me) = (&self.broker.context, self.broker.context.config.node_id);
+        let context = &self.broker.context;
+        let me = context.config.node_id;
         let had_lease = context.lease.is_valid();
         let states = self.replica_lag().await;
         let own = [(me, Box::new(self.node_report()))].collect_ordered();
@@ -95,6 +96,7 @@ impl Status {
         // A node without a lease does not ask the others about their replicas, so the report is stale if the lease was
         // missing before or after the requests.
         let stale = !had_lease || !context.lease.is_valid();
+
         context.metadata.view(|state| {
             let nodes = state.nodes.iter().map(|(&node_id, node)| {
                 let unreported = || if states.has_report(node_id) { otherwise.clone() } else { Contact::Down };
@@ -108,7 +110,8 @@ impl Status {
                     is_cut_off: false,
                 }
             });
-            let (nodes, partitions) = (nodes.collect(), Some(self.degraded.impaired(state, states)));
+            let nodes = nodes.collect();
+            let partitions = Some(self.degraded.impaired(state, states));
             ClusterReport {
                 node_id: context.config.node_id,
                 stale,

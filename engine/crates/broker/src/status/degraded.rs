@@ -35,7 +35,8 @@ impl DegradedPartitions {
     }
 
     pub(super) fn impaired(&self, state: &State, states: &ReplicaStates) -> ImpairedPartitions {
-        let (degraded, mut impaired) = (self.list(state), ImpairedPartitions::default());
+        let degraded = self.list(state);
+        let mut impaired = ImpairedPartitions::default();
         for (info, condition) in states.impaired(state, degraded.iter().map(|info| info.id)) {
             impaired.add(condition, || info.name());
         }

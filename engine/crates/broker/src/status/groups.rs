@@ -58,11 +58,17 @@ impl From<Positions> for GroupSummary {
 
 impl From<ShareDescription> for GroupSummary {
     fn from(group: ShareDescription) -> Self {
-        let (name, members, group_type) = (group.group, group.members.len(), GroupType::Share.name().to_owned());
-        let mut summary = GroupSummary { name, group_type, members, ..GroupSummary::default() };
+        let mut summary = GroupSummary {
+            name: group.group,
+            group_type: GroupType::Share.name().to_owned(),
+            members: group.members.len(),
+            ..GroupSummary::default()
+        };
         for it in group.partitions {
             summary.offsets.push((it.id, it.next_offset.0));
-            summary.first_unfinished.extend((it.unfinished() > 0).then_some((it.id, it.start_offset.0)));
+            if it.unfinished() > 0 {
+                summary.first_unfinished.push((it.id, it.start_offset.0));
+            }
             *summary.unfinished.entry(it.topic.clone()).or_default() += it.unfinished();
         }
         summary
@@ -137,7 +143,9 @@ impl Status {
         let leaders: Vec<NodeId> =
             metadata.view(|state| state.partitions_of(GROUPS.name).map(|info| info.last().leader).collect());
         let asked: BTreeSet<NodeId> = leaders.iter().copied().filter(|node| *node != NodeId::NONE).collect_ordered();
-        let (mut groups, mut coordinators) = (exec::block_in_place(|| self.cursors()), 0);
+
+        let mut groups = exec::block_in_place(|| self.cursors());
+        let mut coordinators = 0;
         for (node, response) in self.ask(asked, Request::Groups).await {
             let Response::Groups(lists) = response else { continue };
             for list in lists.into_iter().flatten() {
@@ -145,6 +153,7 @@ impl Status {
                 groups.extend(list.into_iter().map(|summary| Group::new(summary, Some(node))));
             }
         }
+
         groups.sort_cold_by(|a, b| (&a.summary.name, a.kind()).cmp(&(&b.summary.name, b.kind())));
         let ends = self.measure(&mut groups, Ages::Wanted).await;
         GroupList { groups, is_complete: coordinators >= leaders.len(), ends }
@@ -185,12 +194,14 @@ impl Status {
         for coordinator in self.broker.groups.here() {
             listed.push(coordinator.list().await.ok());
         }
+
         // Read the offsets in memory only now, because the listing above makes each coordinator replay its log if
         // needed.
         let mut known: HashMap<_, _> = self.known_groups().map(|summary| (summary.name.clone(), summary)).collect();
         let mut summarize = |(name, group): (String, Description)| {
             let known = known.remove(&name).unwrap_or_default();
-            let (state, group_type) = (group.state.to_owned(), group.group_type.name().to_owned());
+            let state = group.state.to_owned();
+            let group_type = group.group_type.name().to_owned();
             let members = known.members.max(group.members.len());
             GroupSummary { name, state, group_type, protocol: group.protocol, members, ..known }
         };
@@ -249,21 +260,27 @@ impl Status {
     fn count(&self, group: &mut Group, ends: &Ends) -> Vec<ConsumerLag> {
         let GroupSummary { name, members, offsets, unfinished, first_unfinished, .. } = &group.summary;
         let first_unfinished: HashMap<PartitionId, u64> = first_unfinished.iter().copied().collect();
-        let (mut lags, mut partial, mut behind) = (unfinished.clone(), BTreeSet::new(), Vec::new());
+        let mut lags = unfinished.clone();
+        let mut partial = BTreeSet::new();
+        let mut behind = Vec::new();
         self.visit_offsets(offsets, |info, offset| {
             let end = ends.get(info);
             let records = end.records_from(offset);
-            partial.extend((!end.is_known).then(|| info.topic.clone()));
+            if !end.is_known {
+                partial.insert(info.topic.clone());
+            }
             match lags.get_mut(&info.topic) {
                 Some(total) => *total += records,
                 None => drop(lags.insert(info.topic.clone(), records)),
             }
+
             let oldest = first_unfinished.get(&info.id).copied().map(Offset).or((records > 0).then_some(offset));
             behind.extend(oldest.map(|oldest| {
                 let oldest = (info.id, oldest.max(info.first_offset()));
                 ConsumerLag { topic: info.topic.clone(), index: info.index, records, oldest }
             }));
         });
+
         let row = |(topic, lag)| GroupRow {
             group: name.clone(),
             kind: group.kind(),

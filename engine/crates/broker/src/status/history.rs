@@ -74,11 +74,14 @@ impl History {
     /// Takes a sample at the end of each interval. Never returns.
     pub(super) async fn take_samples(&self, counters: &Counters) {
         let nearest = |ms: u64| (ms + INTERVAL_MS / 2) / INTERVAL_MS * INTERVAL_MS;
-        let (mut before, mut taken) = (Sample::total(counters), Instant::now());
+        let mut before = Sample::total(counters);
+        let mut taken = Instant::now();
         loop {
             let now = now_ms();
             tokio::time::sleep(Duration::from_millis(nearest(now) + INTERVAL_MS - now)).await;
-            let (total, at_ms) = (Sample::total(counters), nearest(now_ms()));
+
+            let total = Sample::total(counters);
+            let at_ms = nearest(now_ms());
             let mut samples = self.0.lock();
             // The wall clock may have been set back.
             samples.retain(|sample| sample.at_ms < at_ms);
@@ -86,7 +89,9 @@ impl History {
                 samples.pop_front();
             }
             samples.push_back(total.since(&before, at_ms, taken.elapsed()));
-            (before, taken) = (total, Instant::now());
+
+            before = total;
+            taken = Instant::now();
         }
     }
 }

@@ -55,7 +55,8 @@ impl Status {
     /// are beyond the limits of one call, which are the last ones.
     pub(super) async fn ages_ms(&self, positions: impl Iterator<Item = Position>) -> HashMap<Position, u64> {
         let metadata = &self.broker.context.metadata;
-        let (mut found, mut seen) = (HashMap::new(), HashSet::new());
+        let mut found = HashMap::new();
+        let mut seen = HashSet::new();
         let mut missing = SmallMap::<NodeId, Vec<Position>>::new();
         for position in positions.filter(|position| seen.insert(*position)) {
             let locate =
@@ -65,9 +66,12 @@ impl Status {
                 found.insert(position, time_ms);
             } else {
                 let asked = missing.entry(leader).or_default();
-                asked.extend((asked.len() < READS_MAX).then_some(position));
+                if asked.len() < READS_MAX {
+                    asked.push(position);
+                }
             }
         }
+
         let requests =
             missing.into_iter().map(|(leader, positions)| self.ask([leader], Request::Timestamps(positions)));
         for (_, response) in join_all(requests).await.into_iter().flatten() {
@@ -78,6 +82,7 @@ impl Status {
                 found.insert(position, time_ms);
             }
         }
+
         // A producer may have set no timestamp, which is −1, or one in the future.
         let now_ms = now_ms();
         let age = |(position, time_ms)| Some((position, now_ms.saturating_sub(u64::try_from(time_ms).ok()?)));
@@ -86,7 +91,8 @@ impl Status {
 
     /// Reads the timestamps at these positions, for as long as [`READ_TIME_MAX`] allows.
     pub(super) async fn read_timestamps(&self, positions: Vec<Position>) -> Vec<Timestamp> {
-        let (log, deadline) = (&self.broker.log, Instant::now() + READ_TIME_MAX);
+        let log = &self.broker.log;
+        let deadline = Instant::now() + READ_TIME_MAX;
         let mut found = Vec::new();
         for (id, offset) in positions.into_iter().take_while(|_| Instant::now() < deadline) {
             let Some(partition) = log.partitions().by_id(id) else { continue };

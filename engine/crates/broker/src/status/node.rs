@@ -31,7 +31,9 @@ impl Status {
     /// Returns what this node's health depends on. It asks no other node.
     pub(crate) fn node_report(&self) -> NodeReport {
         let broker = &*self.broker;
-        let (counters, log, unstable) = (&broker.counters, &broker.log, unstable(&broker.log));
+        let counters = &broker.counters;
+        let log = &broker.log;
+        let unstable = unstable(&broker.log);
         let applied = *log.context().metadata.applied().borrow();
         let mut failing = log.failures().lasting();
         failing.extend(broker.context.jobs.lasting());
@@ -88,10 +90,12 @@ impl Status {
     }
 
     fn broker_metrics(&self, consumers: Vec<GroupRow>) -> BrokerMetrics {
-        let (broker, report) = (&*self.broker, self.node_report());
+        let broker = &*self.broker;
+        let report = self.node_report();
         let totals = broker.context.metadata.view(|state| self.degraded.totals(state));
         let counters = &broker.counters;
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+
         BrokerMetrics {
             version: report.version.clone(),
             feature_level: broker.context.metadata.level().0.into(),

@@ -11,7 +11,9 @@ use crate::Replicas;
 /// Describes a partition. The row has all cursors, and is not marked as stale.
 pub fn row(replicas: &Replicas, state: &State, info: &PartitionInfo) -> PartitionRow {
     let Replicas { states, ends } = replicas;
-    let (config, end, in_sync) = (&state.topic_of(info).config, ends.get(info), states.in_sync(state, info));
+    let config = &state.topic_of(info).config;
+    let end = ends.get(info);
+    let in_sync = states.in_sync(state, info);
     let last_stable_offset = ends.report(info.id).and_then(|report| report.last_stable_offset);
     PartitionRow {
         name: info.name(),
@@ -42,13 +44,17 @@ impl Status {
         // A node without a lease still lists the partitions, marked as stale. After the loss of a majority, an operator
         // needs their names to read from a surviving node.
         let stale = !self.broker.context.lease.is_valid();
+
         let mut rows = Vec::new();
         self.visit_partitions(|state, info| rows.push(row(&replicas, state, info)));
         rows.retain(|row| session.allows(Operation::Describe, topic_of(&row.name)));
         rows.sort_cold_by(|a, b| a.name.cmp(&b.name));
+
         for row in &mut rows {
             row.cursors.retain(|group, _| session.allows(Operation::Describe, Resource::Group(group)));
-            row.leader_node.take_if(|_| stale);
+            if stale {
+                row.leader_node = None;
+            }
             row.stale = stale;
         }
         rows

@@ -85,10 +85,13 @@ impl Service for Request {
 impl Status {
     /// Returns the responses of those `nodes` that may be asked and respond in time.
     pub async fn ask(&self, nodes: impl IntoIterator<Item = NodeId>, request: Request) -> SmallMap<NodeId, Response> {
-        let (context, request) = (&self.broker.context, &request);
-        let (me, unreachable) = (context.config.node_id, context.metadata.unreachable_nodes());
+        let context = &self.broker.context;
+        let request = &request;
+        let me = context.config.node_id;
+        let unreachable = context.metadata.unreachable_nodes();
         let asked =
             nodes.into_iter().filter(|node| *node == me || (*node != NodeId::NONE && !unreachable.contains(node)));
+
         let requests: Vec<_> = asked
             .map(|node| async move {
                 let response = if node == me {
@@ -128,7 +131,8 @@ impl Status {
 }
 
 fn members(group: Description) -> Vec<Member> {
-    let (is_consumer, mut budget) = (group.protocol_type == "consumer", ASSIGNED_MAX);
+    let is_consumer = group.protocol_type == "consumer";
+    let mut budget = ASSIGNED_MAX;
     let member = |MemberDescription { id, instance_id, client_id, address, partitions, .. }| {
         let assignment = is_consumer.then(|| assignment(&partitions, &mut budget)).flatten().unwrap_or_default();
         Member { id: clip(id), instance_id: instance_id.map(clip), client_id: clip(client_id), address, assignment }

@@ -72,9 +72,12 @@ impl Status {
 
 impl Snapshot {
     fn add(&mut self, state: &State, info: &PartitionInfo) {
-        let (open_bytes, sealed_bytes) = (self.open_bytes(info), info.segments.sealed_bytes());
+        let open_bytes = self.open_bytes(info);
+        let sealed_bytes = info.segments.sealed_bytes();
         let Replicas { states, ends } = &*self.replicas;
-        let (condition, is_failing) = (states.condition(state, info), self.is_failing(info));
+        let condition = states.condition(state, info);
+        let is_failing = self.is_failing(info);
+
         let topic = self.topics.entry(info.topic.clone()).or_default();
         topic.partitions += 1;
         topic.segments += info.segments.len();
@@ -90,6 +93,7 @@ impl Snapshot {
         if condition != Condition::Healthy || info.has_open_loss() || is_failing {
             topic.unhealthy.push(info.index);
         }
+
         let average_bytes = sealed_bytes / (info.segments.len() as u64 - 1).max(1);
         for (example, count) in info.segments.replica_sets() {
             for replica in &example.replicas {
