@@ -155,7 +155,9 @@ impl Group {
             return Err(if is_classic { GroupError::NoCommonProtocol } else { GroupError::NotConsumerGroup });
         }
         if !self.has_members_other_than(protocol) {
-            self.waiting.take_if(|waiting| waiting.protocol == protocol);
+            if self.waiting.as_ref().is_some_and(|waiting| waiting.protocol == protocol) {
+                self.waiting = None;
+            }
             return Ok(());
         }
         // If either side is not a consumer, two kinds of application share a group id by mistake. Return a fatal error,

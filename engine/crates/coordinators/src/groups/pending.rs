@@ -140,7 +140,8 @@ struct Write {
 
 impl Verifying {
     fn begin(&self, producer_id: i64) -> Arc<Write> {
-        let (write, mut all) = (Arc::new(Write { producer_id, ended: Mutex::default() }), self.0.lock());
+        let write = Arc::new(Write { producer_id, ended: Mutex::default() });
+        let mut all = self.0.lock();
         all.retain(|write| Arc::strong_count(write) > 1);
         all.push(Arc::clone(&write));
         write
@@ -166,14 +167,17 @@ impl Coordinator {
         user: Option<&str>,
     ) -> Result<(), GroupError> {
         let producer = writer.producer;
-        let (segment, write) = (self.partition.last_at(), self.verifying.begin(producer.id));
+        let segment = self.partition.last_at();
+        let write = self.verifying.begin(producer.id);
         let verified = self.log.verify_transaction(writer, vec![self.partition.id]).await.pop();
         let number = verified.unwrap_or(Err(VerifyError::Unavailable)).map_err(GroupError::Transaction)?;
+
         let time_ms = now_ms();
         let offsets =
             self.name_partitions(offsets.iter().map(|(id, committed)| {
                 (*id, StoredOffset { partition_id: *id, committed: committed.clone(), time_ms })
             }))?;
+
         self.state
             .change(|state, now| {
                 // The segment has changed since the verification began, so another node may have led in between and
@@ -187,7 +191,9 @@ impl Coordinator {
                 if let Some(member) = member {
                     self.check_commit(state.group(name, now).ok(), member, &offsets, now)?;
                 }
-                let (mut events, mut growth) = (Vec::new(), 0);
+
+                let mut events = Vec::new();
+                let mut growth = 0;
                 for (partition, offset) in &offsets {
                     let before = state.pending.list(name, partition);
                     let others = before.iter().filter(|entry| entry.producer_id != producer.id).cloned();
@@ -196,6 +202,7 @@ impl Coordinator {
                     growth += list_bytes(name, partition, &list).saturating_sub(list_bytes(name, partition, before));
                     events.push(pending(name, partition, list));
                 }
+
                 state.check_takes_offsets(name)?;
                 if !self.may_grow(state, name, user, growth) {
                     return Err(GroupError::TooManyOffsets);

@@ -229,6 +229,7 @@ impl StateMachine for State {
             Event::Deleted { group } => self.set_owner(group, None),
             _ => {}
         }
+
         let owner = self.groups.get(event.group()).and_then(|group| group.owner.clone());
         let bytes_before = self.bytes;
         match event {
@@ -279,6 +280,7 @@ impl StateMachine for State {
                 }
             }
         }
+
         self.owners.add(owner.as_deref(), self.bytes.saturating_sub(bytes_before), 0);
         self.owners.subtract(owner.as_deref(), bytes_before.saturating_sub(self.bytes), 0);
     }

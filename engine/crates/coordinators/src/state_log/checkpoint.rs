@@ -55,21 +55,28 @@ impl<S: StateMachine> StateLog<S> {
     pub(super) async fn rewrite(self: &Arc<Self>) -> Result<(), S::Error> {
         let check = |state: &S| if state.is_damaged() { Err(NotLeader) } else { Ok(()) };
         let keys = self.with(|state, _| Ok(check(state).map(|()| state.keys())?)).await?;
-        let (mut remaining, mut live_bytes) = (keys.as_slice(), 0);
+
+        let mut remaining = keys.as_slice();
+        let mut live_bytes = 0;
         while !remaining.is_empty() {
             let appended = self.change(|state, now| {
                 check(state)?;
-                let (mut events, mut count, mut bytes) = (Vec::new(), 0, 0);
+                let mut events = Vec::new();
+                let mut count = 0;
+                let mut bytes = 0;
                 while count < remaining.len().min(CHECKPOINT_KEYS_MAX) && bytes < CHECKPOINT_BYTES_MAX {
                     let of_key = state.events_of(&remaining[count], now);
-                    (count, bytes) = (count + 1, bytes + encoded_bytes::<S>(&of_key));
+                    count += 1;
+                    bytes += encoded_bytes::<S>(&of_key);
                     events.extend(of_key);
                 }
                 Ok((events, (count, bytes)))
             });
             let (count, bytes) = appended.await?;
-            (remaining, live_bytes) = (&remaining[count..], live_bytes + bytes);
+            remaining = &remaining[count..];
+            live_bytes += bytes;
         }
+
         if let Some(replayed) = self.replayed.lock().as_mut() {
             replayed.live_bytes = live_bytes;
         }

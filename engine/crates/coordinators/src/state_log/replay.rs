@@ -75,7 +75,8 @@ impl<S: StateMachine> Replayed<S> {
     /// Invalidates the state, so that the log is replayed before the next request.
     pub(super) fn invalidate(&mut self) {
         // No segment can match these values: numbers start at 1, and no log reaches this offset.
-        (self.segment, self.end) = (0, Offset(u64::MAX));
+        self.segment = 0;
+        self.end = Offset(u64::MAX);
     }
 }
 
@@ -91,9 +92,11 @@ impl<S: StateMachine> StateLog<S> {
         if self.replayed.lock().as_mut().is_some_and(|replayed| replayed.follow(open)) {
             return Ok(());
         }
+
         let appended = segment.next_index();
         segment.wait_committed(appended).await.map_err(|_| NotLeader)?;
         let end = open.base_offset + appended;
+
         let mut state = (self.empty)();
         let mut offset = self.partition.offsets().log_start_offset;
         let now = Instant::now();
@@ -114,6 +117,7 @@ impl<S: StateMachine> StateLog<S> {
                 // The remaining events are committed, but this node cannot read them now.
                 return Err(NotLeader);
             }
+
             bytes += read.bytes() as u64;
             for (head, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
                 // A malformed batch is reported like a record that cannot be decoded.
@@ -130,6 +134,7 @@ impl<S: StateMachine> StateLog<S> {
             }
             offset = read.next_offset;
         }
+
         let keys = if bytes > self.checkpoint_after_bytes { state.keys() } else { Vec::new() };
         let live_bytes = keys.iter().map(|key| encoded_bytes::<S>(&state.events_of(key, now))).sum();
         let segment = open.number;

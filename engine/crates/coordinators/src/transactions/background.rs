@@ -82,9 +82,11 @@ impl Coordinator {
             Ok((state.take_decided(), state.set_timer(), clock_check))
         });
         let (decided, deadline, clock_check) = due.await?;
+
         for (id, record) in decided {
             completing.spawn(Arc::clone(self).complete(id, record));
         }
+
         if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             let aborted = self.state.change(|state, now| {
                 state.check_intact()?;
@@ -103,11 +105,14 @@ impl Coordinator {
 
     /// Writes a decided transaction's markers until all are committed, or until the state is dropped.
     async fn complete(self: Arc<Self>, id: String, decided: Record) {
-        let (log, began, mut delay) = (&self.shared.log, Instant::now(), RETRY_DELAY_MIN);
+        let log = &self.shared.log;
+        let began = Instant::now();
+        let mut delay = RETRY_DELAY_MIN;
         let mut remaining: Vec<PartitionId> = decided.participants.keys().copied().collect();
         loop {
             let watched = remaining.first().and_then(|id| log.partitions().by_id(*id));
-            let (seen, count) = (watched.as_ref().map(|partition| partition.route_and_last()), remaining.len());
+            let seen = watched.as_ref().map(|partition| partition.route_and_last());
+            let count = remaining.len();
             match self.try_markers(&id, &decided, &remaining).await {
                 Ok(Some(failed)) if failed.is_empty() => break,
                 Ok(Some(failed)) => remaining = failed,
@@ -117,6 +122,7 @@ impl Coordinator {
                 Err(_) if self.state.peek(|_| ()).is_none() => return self.has_work.notify_one(),
                 Err(_) => {}
             }
+
             if remaining.len() < count {
                 continue;
             }
@@ -126,6 +132,7 @@ impl Coordinator {
             }
             delay = RETRY_DELAY_MAX.min(2 * delay);
         }
+
         self.state.peek(|state| state.complete(&id, &decided, Instant::now()));
         self.shared.counters.completion.observe(began.elapsed());
     }
@@ -138,7 +145,8 @@ impl Coordinator {
         partitions: &[PartitionId],
     ) -> Result<Option<Vec<PartitionId>>, TransactionError> {
         let marker = decided.marker().expect("the transaction is decided");
-        let (mut by_node, mut failed) = (SmallMap::<NodeId, Vec<MarkerRequest>>::new(), Vec::new());
+        let mut by_node = SmallMap::<NodeId, Vec<MarkerRequest>>::new();
+        let mut failed = Vec::new();
         for partition in partitions {
             match marker_target(&self.shared.log, *partition) {
                 MarkerTarget::Leader(node_id, segment) => {
@@ -148,6 +156,7 @@ impl Coordinator {
                 MarkerTarget::Deleted => {}
             }
         }
+
         // Check that the transaction is still decided, and do so after choosing the segments. The producer's next
         // transaction had then not begun when they were chosen, so its records can only be in those segments or later
         // ones. A late marker cannot end it in either: a leader recognizes the marker as old within the same segment,
@@ -157,6 +166,7 @@ impl Coordinator {
             return Ok(None);
         }
         self.state.confirm(last).await?;
+
         let log = &self.shared.log;
         let me = self.shared.context.config.node_id;
         let local = by_node.remove(&me).unwrap_or_default();
@@ -165,6 +175,7 @@ impl Coordinator {
             let partitions: Vec<_> = requests.iter().map(|request| request.segment.uid.partition_id).collect();
             sent.extend(partitions.into_iter().zip(self.shared.markers.submit(node_id, requests)));
         }
+
         // Write the local markers directly. Batching only saves network messages, so they need not queue behind the
         // markers of other transactions.
         for requests in local.chunks(MARKERS_MAX) {
@@ -172,6 +183,7 @@ impl Coordinator {
             let rejected = requests.iter().zip(committed).filter(|(_, is_committed)| !is_committed);
             failed.extend(rejected.map(|(request, _)| request.segment.uid.partition_id));
         }
+
         for (partition, response) in sent {
             if response.await != Ok(true) {
                 failed.push(partition);

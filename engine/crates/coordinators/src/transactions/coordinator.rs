@@ -87,6 +87,7 @@ impl Coordinator {
         let allowed = 1..=self.shared.context.config.transaction_max_timeout_ms;
         let timeout_ms = u32::try_from(timeout_ms).ok().filter(|timeout_ms| allowed.contains(&u64::from(*timeout_ms)));
         let timeout_ms = timeout_ms.ok_or(TransactionError::InvalidTimeout)?;
+
         let deadline = self.deadline();
         let owner = user.map(str::to_owned);
         let quota = self.shared.context.owners.quota(user, QuotaKind::TransactionalIds);
@@ -157,7 +158,8 @@ impl Coordinator {
         connection: ConnectionNumber,
     ) -> Result<Producer, TransactionError> {
         let decision = end.decision;
-        let (deadline, mut applied) = (self.deadline(), self.shared.log.reconciled());
+        let deadline = self.deadline();
+        let mut applied = self.shared.log.reconciled();
         let step = |state: &mut State| {
             let known = state.get(id)?;
             let Some(decided) = known.record.end(end, version)? else { return Ok(None) };
@@ -176,6 +178,7 @@ impl Coordinator {
                 result => break result?,
             }
         };
+
         if let Some(Marker { decision: made, .. }) = stored.as_ref().and_then(Record::marker) {
             let counters = &self.shared.counters;
             if made == Decision::Commit { &counters.committed } else { &counters.aborted }
@@ -185,6 +188,7 @@ impl Coordinator {
                 return Err(TransactionError::Fenced);
             }
         }
+
         self.wait_for_markers(id, Instant::now() + MARKERS_TIMEOUT).await;
         Ok(producer)
     }

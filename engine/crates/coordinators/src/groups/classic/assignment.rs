@@ -106,8 +106,12 @@ impl ClassicGroup {
     /// current time. Without it, the next coordinator would conclude that the group has long been empty, and expire its
     /// offsets before the members rejoin.
     pub(crate) fn placeholder(&self) -> Assignment {
-        let (generation, protocol_type) = (self.generation, self.protocol_type.clone());
-        Assignment { generation, protocol_type, time_ms: now_ms(), ..Assignment::default() }
+        Assignment {
+            generation: self.generation,
+            protocol_type: self.protocol_type.clone(),
+            time_ms: now_ms(),
+            ..Assignment::default()
+        }
     }
 
     /// Applies an assignment from the log. A member that this coordinator did not know starts its session now. A member
@@ -118,10 +122,13 @@ impl ClassicGroup {
             // coordinator, and applying it here would drop the members that are rejoining.
             return;
         }
+
         self.complete_pending(now);
         let Assignment { generation, protocol_type, protocol, leader, time_ms, members } = assignment;
-        (self.is_occupied, self.assigned_ms) = (!members.is_empty(), time_ms);
+        self.is_occupied = !members.is_empty();
+        self.assigned_ms = time_ms;
         self.phase = if members.is_empty() { Phase::Empty } else { Phase::Stable };
+
         let mut before = self.members.take_all();
         for Assigned { id, instance_id, client_id, address, session_ms, rebalance_ms, metadata, partitions } in members
         {
@@ -151,7 +158,10 @@ impl ClassicGroup {
             };
             self.members.insert(id, member);
         }
-        (self.generation, self.protocol_type, self.protocol, self.leader) =
-            (generation, protocol_type, protocol, leader);
+
+        self.generation = generation;
+        self.protocol_type = protocol_type;
+        self.protocol = protocol;
+        self.leader = leader;
     }
 }

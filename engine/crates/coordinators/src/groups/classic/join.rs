@@ -17,7 +17,8 @@ const PENDING_ID_TIMEOUT: Duration = Duration::from_mins(5);
 impl ClassicGroup {
     fn is_compatible(&self, request: &JoinRequest) -> bool {
         let before = self.members.get(&request.member_id);
-        let (others, own) = (self.members.len() - usize::from(before.is_some()), before.map(Member::protocol_names));
+        let others = self.members.len() - usize::from(before.is_some());
+        let own = before.map(Member::protocol_names);
         let is_own = |name: &str| own.as_ref().is_some_and(|own| own.contains(name));
         let is_known = |name: &str| self.members.supporters(name) - usize::from(is_own(name)) == others;
         others == 0
@@ -38,11 +39,13 @@ impl ClassicGroup {
             return Err(GroupError::NoCommonProtocol);
         }
         let id = self.identify(request, budget, new_id, now)?;
+
         let (held, assigned) =
             self.members.get(&id).map_or((0, 0), |known| (known.memory.amount(), known.partitions.len()));
         let bytes = member_bytes(&request.client_id, request.instance_id.as_deref(), &request.protocols) + assigned;
         // An existing member keeps its reservation, so it can rejoin while the budget is full.
         check_capacity(budget, self.members.bytes(), bytes.saturating_sub(held))?;
+
         let before = self.members.remove(&id);
         let is_unchanged = before.as_ref().is_some_and(|before| before.protocols == request.protocols);
         let takes_over = before.is_some() && request.member_id.is_empty();
@@ -63,6 +66,7 @@ impl ClassicGroup {
         self.members.insert(id.clone(), member);
         self.is_occupied = true;
         self.protocol_type.clone_from(&request.protocol_type);
+
         match self.phase {
             Phase::Empty => self.begin_rebalance(now, initial_delay),
             Phase::Joining { .. } => {}
@@ -133,6 +137,7 @@ impl ClassicGroup {
             // the log, which does not record pending joins, so make the member join again.
             return Some(Err(GroupError::NotCoordinator));
         }
+
         // Respond normally even if the next rebalance has already started. The member finds out from its `SyncGroup`
         // request, because some clients cannot handle that error in a `JoinGroup` response.
         let all = || self.members.iter().map(|(id, m)| (id.clone(), m.instance_id.clone(), m.metadata(&self.protocol)));

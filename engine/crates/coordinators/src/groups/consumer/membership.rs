@@ -23,27 +23,33 @@ impl ConsumerGroup {
         (shared, topics): (&Shared, &dyn Topics),
         now: Instant,
     ) -> Result<Vec<Event>, GroupError> {
-        let (id, known_id) = (&request.member_id, self.identify(request)?.cloned());
+        let id = &request.member_id;
+        let known_id = self.identify(request)?.cloned();
         if let Some(member) = self.members.get(id) {
             let owns_all = request.owned.as_ref().map(|all| member.stored.assigned.keys().all(|it| all.contains(it)));
             self.update_session(id, |session| {
-                (session.expires, session.connection) = (now + shared.session, request.connection);
+                session.expires = now + shared.session;
+                session.connection = request.connection;
                 session.has_confirmed = owns_all.unwrap_or(session.has_confirmed);
             });
         }
         if let Some(matches) = matches.filter(|_| request.pattern.as_ref().is_some_and(|it| !it.is_empty())) {
             self.matching.include(matches);
         }
+
         if request.epoch == LEAVE_EPOCH {
             return Ok(self.remove(name, [id]));
         }
+
         let known = known_id.as_ref().map(|id| &*self.members[id]);
         let mut next = known.map(|known| known.stored.clone()).unwrap_or_default();
         if request.epoch == AWAY_EPOCH {
-            (next.epoch, next.previous_epoch) = (AWAY_EPOCH, AWAY_EPOCH);
+            next.epoch = AWAY_EPOCH;
+            next.previous_epoch = AWAY_EPOCH;
             next.revoking.clear();
             return Ok(vec![member_event(name, id, Some(next))]);
         }
+
         update(&mut next, request, matches);
         let has_subscribed = known.is_none_or(|known| known.stored.subscription != next.subscription);
         if has_subscribed {
@@ -52,8 +58,10 @@ impl ConsumerGroup {
         if request.epoch == JOIN_EPOCH {
             // A joining member consumes nothing, so it has nothing to revoke.
             next.assigned.retain(|partition, _| next.target.contains(partition));
-            (next.epoch, next.previous_epoch) = (self.epochs.target_epoch, JOIN_EPOCH);
+            next.epoch = self.epochs.target_epoch;
+            next.previous_epoch = JOIN_EPOCH;
         }
+
         if request.owned.as_ref().is_some_and(|owned| !next.revoking.keys().any(|it| owned.contains(it))) {
             next.revoking.clear();
         }
@@ -63,6 +71,7 @@ impl ConsumerGroup {
             // acknowledges it.
             next.revoking.retain(|(topic, _), _| !topics.is_deleted(*topic));
         }
+
         let replaces = known_id.as_ref().filter(|known_id| *known_id != id);
         if let Some(known) = known.filter(|_| replaces.is_none()) {
             if known.stored == next {
@@ -73,6 +82,7 @@ impl ConsumerGroup {
                 return Err(GroupError::OldConnection);
             }
         }
+
         let change = Change { known, id, next };
         self.check_changes(std::slice::from_ref(&change), shared)?;
         let mut events = Vec::from_iter(has_subscribed.then(|| self.next_epoch(name)));
@@ -93,6 +103,7 @@ impl ConsumerGroup {
                 _ => Err(GroupError::Fenced),
             };
         }
+
         let Some((id, member)) = found else {
             return if request.epoch == JOIN_EPOCH { Ok(None) } else { Err(GroupError::UnknownMember) };
         };
@@ -103,6 +114,7 @@ impl ConsumerGroup {
         if request.epoch != JOIN_EPOCH && request.instance_id.is_some() && same_instance.is_none() {
             return Err(GroupError::UnknownMember);
         }
+
         let missed_response = request.epoch == stored.previous_epoch
             && request.owned.as_ref().is_some_and(|owned| owned.iter().all(|it| stored.assigned.contains_key(it)));
         if request.epoch <= JOIN_EPOCH || request.epoch == stored.epoch || missed_response {
@@ -179,8 +191,10 @@ pub(super) fn trim_target(member: &mut StoredMember, topics: &dyn Topics) {
 /// Copies the fields of a heartbeat. An absent field is unchanged, except in a heartbeat that joins.
 fn update(member: &mut StoredMember, request: &Heartbeat, matches: Option<&Matches>) {
     if request.epoch == JOIN_EPOCH {
-        (member.instance_id, member.rack_id) = (request.instance_id.clone(), None);
-        (member.client_id, member.address) = (request.client_id.clone(), request.address);
+        member.instance_id = request.instance_id.clone();
+        member.rack_id = None;
+        member.client_id = request.client_id.clone();
+        member.address = request.address;
         member.owner.clone_from(&request.owner);
         member.subscription = Arc::default();
     }

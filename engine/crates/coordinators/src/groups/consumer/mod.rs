@@ -173,7 +173,9 @@ impl ConsumerGroup {
         let revoke_by = session.revoke_by.unwrap_or(now + Duration::from_millis(stored.rebalance_ms));
         session.revoke_by = (!stored.revoking.is_empty()).then_some(revoke_by);
         if let Some((before, _)) = before {
-            session.sent_on.take_if(|_| before.assigned != stored.assigned);
+            if before.assigned != stored.assigned {
+                session.sent_on = None;
+            }
             session.epoch_implies_assignment =
                 before.epoch != stored.epoch || session.epoch_implies_assignment && before.assigned == stored.assigned;
             session.has_confirmed &= stored.assigned.keys().all(|partition| before.assigned.contains_key(partition));

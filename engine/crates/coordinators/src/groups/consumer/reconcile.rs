@@ -37,6 +37,7 @@ impl ConsumerGroup {
             return Ok(Vec::new());
         }
         self.checked_at = Some(now);
+
         let existing: BTreeMap<&String, TopicInfo> =
             self.subscriptions.topics().filter_map(|topic| Some((topic, topics.find(topic)?))).collect_ordered();
         let partitions = PartitionsVersion {
@@ -46,6 +47,7 @@ impl ConsumerGroup {
         if !self.is_assigning() && partitions == self.epochs.partitions {
             return Ok(Vec::new());
         }
+
         let targeted: usize = self.members.values().map(|member| member.stored.target.len()).sum();
         let growth = (partitions.count as usize).saturating_sub(targeted) * PARTITION_BYTES;
         // The assignor may give the new partitions to any member, so the user of every member needs room for all of
@@ -57,6 +59,7 @@ impl ConsumerGroup {
             self.assigned_at = Some(now);
             return Err(error);
         }
+
         let mut members: Vec<_> = self.members.iter().map(|(id, member)| (id, &member.stored)).collect();
         // A static member keeps its position, and thus its range, when it restarts with another member id.
         members.sort_cold_by_key(|&(_, member)| &member.instance_id);
@@ -69,8 +72,10 @@ impl ConsumerGroup {
             topics: &topic_ids[&Arc::as_ptr(&member.subscription)],
             previous: &member.target,
         });
-        let (assignor, counts) = (self.elected_assignor(), existing.values().map(|it| (it.id, it.partitions)));
+        let assignor = self.elected_assignor();
+        let counts = existing.values().map(|it| (it.id, it.partitions));
         let targets = assignors::assign(assignor, &subscribers.collect::<Vec<_>>(), &counts.collect_ordered());
+
         let epoch = self.epochs.epoch.saturating_add(i32::from(!self.is_assigning()));
         let epochs = GroupEpochs { epoch, target_epoch: epoch, assignor, partitions, time_ms: now_ms() };
         let changed = members.into_iter().zip(targets).filter(|((_, member), target)| member.target != *target);
@@ -125,7 +130,8 @@ impl ConsumerGroup {
         if next.revoking.is_empty() {
             let epoch = self.epochs.target_epoch;
             if epoch != next.epoch {
-                (next.previous_epoch, next.epoch) = (next.epoch, epoch);
+                next.previous_epoch = next.epoch;
+                next.epoch = epoch;
             }
             let free = stored.target.iter().filter(|partition| !self.holders.contains_key(partition));
             next.assigned.extend(free.map(|partition| (*partition, epoch)));
@@ -145,6 +151,7 @@ impl ConsumerGroup {
         // A client sends all fields again after an error. It may then have missed a response, so resend the assignment.
         let is_full = request.epoch == JOIN_EPOCH || request.rebalance_ms.is_some() && request.owned.is_some();
         let must_send = is_full || session.sent_on != Some(request.connection);
+
         // Keep the short interval for a while after the targets have changed. Members tend to start together, so
         // another change is likely to follow.
         let is_changing = self.is_assigning() || self.assigned_at.is_some_and(|at| now < at + HEARTBEAT_INTERVAL);
@@ -155,8 +162,10 @@ impl ConsumerGroup {
             interval: interval.min(shared.session / 3),
             assignment: must_send.then(|| stored.assigned.keys().copied().collect_ordered::<BTreeSet<_>>()),
         };
+
         self.update_session(&request.member_id, |session| {
-            (session.connection, session.sent_on) = (request.connection, Some(request.connection));
+            session.connection = request.connection;
+            session.sent_on = Some(request.connection);
             if is_new {
                 session.first_trusted = request.connection;
             }

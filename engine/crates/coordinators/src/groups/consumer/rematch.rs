@@ -37,7 +37,9 @@ impl Matching {
     /// Records that one member's pattern was matched separately, when it joined or changed its pattern. If that search
     /// saw other topics or ACLs than the group's last one, all patterns must be matched again.
     pub(super) fn include(&mut self, matches: &Matches) {
-        self.version.take_if(|version| *version != matches.version);
+        if self.version != Some(matches.version) {
+            self.version = None;
+        }
     }
 }
 

@@ -43,7 +43,6 @@ const LEADER_EPOCHS_HEADER: &[u8] = b"walrus.leader.epochs";
 impl Event {
     /// Returns the record that stores the event.
     pub(in crate::groups) fn encode(&self) -> Entry {
-        let (mut key, mut headers) = (Vec::new(), Vec::new());
         let (kind, group) = match self {
             Event::Offset { group, .. } => (OFFSET_KEY, group),
             Event::Pending { group, .. } => (PENDING_KEY, group),
@@ -53,8 +52,11 @@ impl Event {
             Event::Share { group, .. } => (SHARE_KEY, group),
             Event::Assigned { group, .. } | Event::Deleted { group } => (GROUP_KEY, group),
         };
+        let mut key = Vec::new();
         key.put_i16(kind);
         put_string(&mut key, Some(group));
+
+        let mut headers = Vec::new();
         let value = match self {
             Event::Offset { partition, offset, .. } => {
                 put_string(&mut key, Some(&partition.topic));
@@ -89,7 +91,8 @@ impl Event {
     /// Returns the event in a record, or `None` if the record is malformed or of an unknown kind.
     pub(in crate::groups) fn decode(entry: &Entry) -> Option<Event> {
         let key = &mut entry.key.as_deref()?;
-        let (kind, group) = (key.try_get_i16().ok()?, string(key)?);
+        let kind = key.try_get_i16().ok()?;
+        let group = string(key)?;
         let mut value = entry.value.as_deref();
         if value.as_mut().is_some_and(|value| value.try_get_i16() != Ok(VALUE_VERSION)) {
             return None;
@@ -205,7 +208,8 @@ fn decode_pending(mut value: &[u8], entry: &Entry) -> Option<Vec<PendingOffset>>
     let mut epochs = header.map_or(&[][..], |(_, epochs)| epochs);
     let mut list = Vec::new();
     while !value.is_empty() {
-        let (producer_id, number) = (value.try_get_i64().ok()?, TransactionNumber(value.try_get_u64().ok()?));
+        let producer_id = value.try_get_i64().ok()?;
+        let number = TransactionNumber(value.try_get_u64().ok()?);
         let partition_id = PartitionId(value.try_get_u64().ok()?);
         let leader_epoch = epochs.try_get_i32().ok().filter(|epoch| *epoch != NO_LEADER_EPOCH);
         let committed = Committed { offset: value.try_get_i64().ok()?, leader_epoch, metadata: string(&mut value)? };
@@ -275,7 +279,8 @@ fn decode_member(rest: &mut &[u8]) -> Option<Assigned> {
 
 /// Returns the topics in a member's metadata, which must be a subscription of the consumer protocol.
 pub(crate) fn subscribed_topics(mut metadata: &[u8]) -> Option<Vec<String>> {
-    let (_version, count) = (metadata.try_get_i16().ok()?, metadata.try_get_u32().ok()?);
+    let _version = metadata.try_get_i16().ok()?;
+    let count = metadata.try_get_u32().ok()?;
     (0..count).map(|_| string(&mut metadata)).collect()
 }
 

@@ -117,6 +117,7 @@ impl SharePartitionDescription {
             outcomes: partition.outcomes(),
             locks: Vec::new(),
         };
+
         for run in partition.runs() {
             match run.state {
                 RecordState::Available => described.available += run.count(),
@@ -125,14 +126,17 @@ impl SharePartitionDescription {
                     let age_ms = (now - run.since).as_millis() as u64;
                     described.locked += run.count();
                     described.oldest_lock_ms = described.oldest_lock_ms.max(age_ms);
-                    let holders = holders.filter(|_| described.locks.len() < LISTED_LOCKS_MAX);
-                    described.locks.extend(holders.map(|holders| LockDescription {
-                        first_offset: run.first,
-                        last_offset: run.end - 1,
-                        deliveries: run.deliveries,
-                        member: holders.get(&holder).copied(),
-                        age_ms,
-                    }));
+                    if let Some(holders) = holders
+                        && described.locks.len() < LISTED_LOCKS_MAX
+                    {
+                        described.locks.push(LockDescription {
+                            first_offset: run.first,
+                            last_offset: run.end - 1,
+                            deliveries: run.deliveries,
+                            member: holders.get(&holder).copied(),
+                            age_ms,
+                        });
+                    }
                 }
             }
         }

@@ -124,13 +124,21 @@ impl Record {
         if !is_retry && claimed.is_some_and(|claimed| claimed != self.producer) {
             return Err(TransactionError::Fenced);
         }
+
         match self.phase {
             Phase::Ongoing => Ok(Record { previous: claimed, ..self.abort_by_force() }),
             Phase::Decided(_) => Err(TransactionError::Concurrent),
             Phase::Empty | Phase::Completed(_) => {
                 let producer = if is_retry { usable(self.producer, spare_id) } else { self.successor(spare_id) };
-                let (previous, phase) = (claimed, Phase::Empty);
-                Ok(Record { producer, previous, ended, timeout_ms, phase, used_ms: now_ms, ..self.clone() })
+                Ok(Record {
+                    producer,
+                    previous: claimed,
+                    ended,
+                    timeout_ms,
+                    phase: Phase::Empty,
+                    used_ms: now_ms,
+                    ..self.clone()
+                })
             }
         }
     }
@@ -175,6 +183,7 @@ impl Record {
         if let Some(last) = self.ended.filter(|last| last.producer == producer && producer != self.producer) {
             return if last.decision == decision { Ok(None) } else { Err(TransactionError::InvalidState) };
         }
+
         let ended =
             |producer, phase| Some(Record { producer, phase, previous: None, ended: Some(end), ..self.clone() });
         // The producer aborts a transaction that was already aborted by force. That abort raised the epoch only to stop
@@ -191,6 +200,7 @@ impl Record {
                 (Phase::Empty | Phase::Ongoing, _) => {}
             }
         }
+
         self.check(producer)?;
         let Version::Two { spare_id } = version else {
             return match self.phase {
@@ -199,6 +209,7 @@ impl Record {
                 _ => Err(TransactionError::InvalidState),
             };
         };
+
         let successor = self.successor(spare_id);
         match (self.phase, decision) {
             (Phase::Ongoing, _) => Ok(ended(successor, Phase::Decided(decision))),

@@ -59,7 +59,8 @@ struct Topic {
 fn range(members: usize, topics: impl Iterator<Item = Topic>) -> Vec<Vec<PartitionRef>> {
     let mut targets = vec![Vec::new(); members];
     for Topic { id, count, subscribers } in topics {
-        let (share, extra) = (count as usize / subscribers.len(), count as usize % subscribers.len());
+        let share = count as usize / subscribers.len();
+        let extra = count as usize % subscribers.len();
         let mut partitions = (0..count).map(|index| (id, index));
         for (position, member) in subscribers.into_iter().enumerate() {
             targets[member].extend(partitions.by_ref().take(share + usize::from(position < extra)));
@@ -74,11 +75,13 @@ fn uniform(
     mut topics: Vec<Topic>,
     counts: &BTreeMap<PartitionId, u32>,
 ) -> Vec<Vec<PartitionRef>> {
-    let (mut targets, mut kept) = (Vec::<Vec<PartitionRef>>::new(), BTreeSet::new());
+    let mut targets: Vec<Vec<PartitionRef>> = Vec::new();
+    let mut kept = BTreeSet::new();
     for member in members {
         let is_valid = |(topic, index): &PartitionRef| member.topics.contains(topic) && *index < counts[topic];
         targets.push(member.previous.iter().copied().filter(|it| is_valid(it) && kept.insert(*it)).collect());
     }
+
     // Assign the topics with the fewest subscribers first, so that the other topics can even out the load afterwards.
     topics.sort_cold_by_key(|topic| topic.subscribers.len());
     for Topic { id, count, subscribers } in topics {
@@ -89,6 +92,7 @@ fn uniform(
             by_load.push(Reverse((load + 1, member)));
         }
     }
+
     balance(members, &mut targets);
     targets
 }
@@ -100,16 +104,20 @@ fn balance(members: &[Subscriber<'_>], targets: &mut [Vec<PartitionRef>]) {
     for target in targets.iter_mut() {
         target.sort_cold_by_key(|(topic, index)| (*index, *topic));
     }
+
     let mut by_load: BTreeSet<(usize, usize)> = targets.iter().map(Vec::len).zip(0..).collect_ordered();
-    let (mut steps, mut has_moved) = (0, true);
+    let mut steps = 0;
+    let mut has_moved = true;
     while std::mem::take(&mut has_moved) {
+        let mut donors = by_load.clone();
         // `failed` has the pairs of a donor and a receiver for which no partition was found. Repeating those searches
         // for each move of a large donor would use up `BALANCE_STEPS_MAX`.
-        let (mut donors, mut failed) = (by_load.clone(), BTreeSet::new());
+        let mut failed = BTreeSet::new();
         while let Some((load, donor)) = donors.pop_last() {
             if steps > BALANCE_STEPS_MAX {
                 return;
             }
+
             let mut receivers = by_load.iter().take_while(|(smaller, _)| smaller + 2 <= load);
             let found = receivers.find_map(|&(smaller, receiver)| {
                 if failed.contains(&(donor, receiver)) {
@@ -118,10 +126,13 @@ fn balance(members: &[Subscriber<'_>], targets: &mut [Vec<PartitionRef>]) {
                 }
                 let position = targets[donor].iter().rposition(|(topic, _)| members[receiver].topics.contains(topic));
                 steps += load - position.unwrap_or(0);
-                failed.extend((position.is_none() && load > LONG_SEARCH).then_some((donor, receiver)));
+                if position.is_none() && load > LONG_SEARCH {
+                    failed.insert((donor, receiver));
+                }
                 Some((smaller, receiver, position?))
             });
             let Some((smaller, receiver, position)) = found else { continue };
+
             let partition = targets[donor].remove(position);
             targets[receiver].push(partition);
             for set in [&mut by_load, &mut donors] {
