@@ -58,6 +58,7 @@ async fn find_all<'a>(
     // All partitions share one deadline, because the client has a timeout for the whole request.
     let timeout = broker.context.request_timeout();
     let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
+
     let mut lookup = Lookup::default();
     let mut wanted = Vec::new();
     let repeated = Repeated::among(
@@ -76,14 +77,17 @@ async fn find_all<'a>(
             wanted.push((partition, asked.timestamp));
         }
     }
+
     let search = |(partition, time_ms): (Result<Arc<Partition>, Code>, i64)| async move {
         find(broker, &partition?, time_ms, isolation, deadline).await
     };
     let mut found = stream::iter(wanted).map(search).buffered(SEARCHES_MAX).collect::<Vec<_>>().await.into_iter();
+
     let mut answer = |asked: &ListOffsetsPartition| {
         let found = found.next().expect("each partition has been searched");
         let (timestamp, offset) = found.unwrap_or((-1, -1));
-        let (partition_index, error_code) = (asked.partition_index, found.err().unwrap_or_default());
+        let partition_index = asked.partition_index;
+        let error_code = found.err().unwrap_or_default();
         ListOffsetsPartitionResponse { partition_index, error_code, timestamp, offset, ..Default::default() }
     };
     let topics = requested.iter().map(|topic| ListOffsetsTopicResponse {
@@ -122,6 +126,7 @@ async fn find(
         }
         _ => {}
     }
+
     // Called only for its error, which rejects the request unless this node is the leader. The search must cover
     // everything up to the high watermark, and only the leader knows that.
     end(broker, partition, Isolation::ReadUncommitted, deadline).await?;
@@ -133,6 +138,7 @@ async fn find(
     };
     let found = tokio::time::timeout_at(deadline.deadline, search).await.map_err(|_| Code::RequestTimedOut)?;
     let Some((time_ms, offset)) = found.map_err(|error| Code::from(error.kind))? else { return Ok((-1, -1)) };
+
     let offset = offset.0 as i64;
     let is_visible =
         isolation == Isolation::ReadUncommitted || offset < end(broker, partition, isolation, deadline).await?;

@@ -55,10 +55,12 @@ pub(crate) async fn metadata(
     // In version 0, an empty list requests all topics.
     let topics = request.topics.filter(|topics| version > 0 || !topics.is_empty());
     let wanted = topics.map(|topics| topics.iter().map(|topic| Wanted::new(topic, version)).collect()).transpose()?;
+
     let RequestContext { broker, session, .. } = context;
     let listener = &context.port.name;
     let mut unreachable = broker.unusable_nodes(listener);
     let mut topics = describe_all(broker, session, wanted, request.allow_auto_topic_creation, &mut unreachable).await;
+
     if version < TOPIC_ID_VERSION {
         // Omit the leader epochs. A client this old cannot use leader hints, so it does not need them, and they could
         // do harm: if its bootstrap address came to point at another cluster, it would have no topic ids to notice
@@ -72,6 +74,7 @@ pub(crate) async fn metadata(
             }
         }
     }
+
     let nodes = broker.context.metadata.view(|state| nodes(state, listener)).into_iter();
     Ok(MetadataResponse {
         // Omit unreachable nodes, so that clients do not try to connect to them.
@@ -121,6 +124,7 @@ async fn describe_all(
         let states = broker.recent_replica_lag(&all.iter().map(String::as_str).collect::<Vec<_>>(), unreachable).await;
         return all.iter().filter_map(|name| describe(broker, name, ALL_PARTITIONS, unreachable, &states)).collect();
     };
+
     // Repeating a large topic must not multiply the size of the response.
     let mut seen = HashSet::new();
     wanted.retain(|topic| seen.insert(*topic));
@@ -132,6 +136,7 @@ async fn describe_all(
             Wanted::Id(topic_id) => find_by_id(broker, session, &mut lookup, topic_id).await,
         });
     }
+
     let found: Vec<&str> = names.iter().flatten().map(Arc::as_ref).collect();
     let states = broker.recent_replica_lag(&found, unreachable).await;
     let described = wanted.into_iter().zip(names).map(|(topic, name)| {
@@ -182,7 +187,8 @@ pub(crate) async fn find_or_create<'a>(
 }
 
 async fn create(broker: &Broker, session: &Session, name: &str) -> Result<(), Code> {
-    let (partitions, rotation) = (Some(broker.context.config.kafka_partitions), Some(Rotation::Balance));
+    let partitions = Some(broker.context.config.kafka_partitions);
+    let rotation = Some(Rotation::Balance);
     let settings = TopicSettings { partitions, rotation, ..TopicSettings::default() };
     match topics::register_for(broker, session, name, settings).await {
         // Another client has just created the topic with different settings.

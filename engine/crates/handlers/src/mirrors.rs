@@ -93,6 +93,7 @@ pub(crate) async fn append(
         let text = format!("AppendToMirror is limited to {PARTITIONS_MAX} partitions");
         return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
     }
+
     let topic =
         request.topic.topic(session, Operation::Write).and_then(|_| request.topic.topic(session, Operation::Alter));
     let timeout = broker.context.request_timeout();
@@ -104,6 +105,7 @@ pub(crate) async fn append(
         deadline: Instant::now() + timeout,
     };
     let to_api = |rejection: BrokerError| (Code::from(rejection.kind), rejection.text.to_string());
+
     // All partitions are appended to before any is awaited, so that they share fsyncs and round trips.
     let mut appends = Vec::new();
     for copies in &request.partitions {
@@ -112,6 +114,7 @@ pub(crate) async fn append(
             Err(denial) => Err(denial.clone()),
         });
     }
+
     appender.deadline = Instant::now() + timeout;
     let mut partitions = Vec::new();
     for (copies, append) in request.partitions.iter().zip(appends) {
@@ -165,6 +168,7 @@ impl Appender<'_> {
             mirrors::check_source(&current.map_err(|_| BrokerError::no_leader())??.config, topic, self.source)?;
             return Err(BrokerError::no_leader());
         }
+
         let mut rest = copies.batches;
         loop {
             let copy = if rest.is_empty() { None } else { Some(self.validate_first(rest).await?) };
@@ -176,6 +180,7 @@ impl Appender<'_> {
             {
                 self.broker.counters.add_records(copy.records());
             }
+
             if rest.is_empty() {
                 if accepted.segment.has_other_replicas() {
                     accepted.segment.start_writing();

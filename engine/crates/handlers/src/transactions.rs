@@ -108,6 +108,7 @@ pub(crate) async fn add_partitions_to_txn<'a>(
         }
         Err((code, _)) => Err(code),
     };
+
     let common = code(&added, context.version >= FENCED_VERSION);
     let mut found = found.into_iter();
     let results = topics.iter().map(|topic| {
@@ -258,9 +259,11 @@ pub(crate) async fn list_transactions<'a>(
     let states: HashSet<&str> = state_filters.iter().copied().collect();
     let producer_ids: HashSet<i64> = producer_id_filters.into_iter().collect();
     let RequestContext { broker, session, .. } = context;
+
     let now_ms = now_ms();
     let select = |id: &str, record: &Record| {
-        let (transaction_state, producer_id) = (state_name(record.phase), record.writer().id);
+        let transaction_state = state_name(record.phase);
+        let producer_id = record.writer().id;
         // As in Kafka, the duration keeps growing after the transaction has ended. Clients that want only running
         // transactions also filter by state.
         let running_ms = now_ms.saturating_sub(record.started_ms) as i64;
@@ -270,6 +273,7 @@ pub(crate) async fn list_transactions<'a>(
             && session.allows(Operation::Describe, Resource::TransactionalId(id));
         is_listed.then(|| ListedTransaction { transactional_id: id.to_owned(), producer_id, transaction_state })
     };
+
     let listing = async {
         let mut listed = Vec::new();
         // A partial list would be harmful: Flink aborts only the transactions that are listed, and would leave the
@@ -284,6 +288,7 @@ pub(crate) async fn list_transactions<'a>(
         }
         Ok(listed)
     };
+
     let (error_code, transaction_states) = match listing.await {
         Ok(listed) => (Code::None, listed),
         // This is the only code that admin clients retry here.

@@ -64,12 +64,14 @@ pub(crate) async fn describe_configs<'a>(
     // Repeating a resource must not multiply the size of the response.
     let mut seen = HashSet::new();
     resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name)));
+
     let RequestContext { broker, session, .. } = context;
     let mut lookup = Lookup::default();
     let mut found = Vec::with_capacity(resources.len());
     for resource in &resources {
         found.push(find_described(broker, session, &mut lookup, resource).await);
     }
+
     let defaults = Arc::new(broker.setting_defaults());
     let results = resources.into_iter().zip(found).map(|(resource, described)| {
         let defaults = Arc::clone(&defaults);
@@ -85,6 +87,7 @@ pub(crate) async fn describe_configs<'a>(
                 Ok(Described::Group(stored)) => settings::groups::describe(stored),
                 Err(_) => Vec::new(),
             };
+
             let entries = entries.into_iter().map(|it| describe(it, include_synonyms, include_documentation));
             let own =
                 if matches!(described, Ok(Described::Node)) { broker.context.config.listing.settings() } else { &[] };
@@ -129,8 +132,12 @@ pub(crate) async fn incremental_alter_configs<'a>(
         for it in resource.configs {
             changes.push(Change { name: it.name, operation: operation(it.config_operation)?, value: it.value });
         }
-        let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
-        all.push(Altered { resource_type, resource_name, changes, replaces: false });
+        all.push(Altered {
+            resource_type: resource.resource_type,
+            resource_name: resource.resource_name,
+            changes,
+            replaces: false,
+        });
     }
     Ok(alter(context, all, validate_only).await)
 }
@@ -144,7 +151,8 @@ async fn alter<'a>(
     let mut responses = Vec::with_capacity(all.len());
     let repeated = Repeated::among(all.iter().map(|altered| (altered.resource_type, altered.resource_name)));
     for altered in all {
-        let (resource_type, resource_name) = (altered.resource_type, altered.resource_name.echo());
+        let resource_type = altered.resource_type;
+        let resource_name = altered.resource_name.echo();
         let done = async {
             repeated.check(&(resource_type, altered.resource_name))?;
             alter_one(broker, session, altered, validate_only).await
@@ -202,6 +210,7 @@ async fn alter_one(
         }
         return done.map_err(|rejection| api_error(&rejection));
     }
+
     if resource_type == GROUP {
         let name = resource_name.group(session, AlterConfigs).map_err(|error| share::explain(&error))?;
         let done = settings::groups::configure(broker, session, name, &changes, replaces, validate_only).await;
@@ -210,6 +219,7 @@ async fn alter_one(
         }
         return done.map_err(|rejection| api_error(&rejection));
     }
+
     if resource_type != TOPIC {
         return Err((Code::InvalidRequest, "only topics, groups and brokers have configs".into()));
     }
@@ -219,6 +229,7 @@ async fn alter_one(
         // limits, or use up another user's, by assigning its topics to that user.
         session.require(AlterConfigs, Resource::Cluster).map_err(|rejection| api_error(&rejection))?;
     }
+
     if replaces {
         settings::reset_others(&mut changes);
     }

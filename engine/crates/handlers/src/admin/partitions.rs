@@ -103,7 +103,8 @@ pub(crate) async fn describe_log_dirs(
         ..Default::default()
     };
     if let Some(total_bytes) = log.store().total_bytes() {
-        (directory.total_bytes, directory.usable_bytes) = (total_bytes as i64, log.store().free_bytes() as i64);
+        directory.total_bytes = total_bytes as i64;
+        directory.usable_bytes = log.store().free_bytes() as i64;
     }
     DescribeLogDirsResponse { results: vec![directory], ..Default::default() }
 }

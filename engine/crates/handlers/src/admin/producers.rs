@@ -32,7 +32,8 @@ pub(crate) async fn describe_producers<'a>(
 ) -> DescribeProducersResponse<'a> {
     let DescribeProducersRequest { topics: requested } = request;
     let log = &context.broker.log;
-    let (mut topics, mut listed) = (Vec::new(), 0);
+    let mut topics = Vec::new();
+    let mut listed = 0;
     for topic in requested {
         let name = topic.name.topic(&context.session, Operation::Read);
         let mut partitions = Vec::new();

@@ -33,12 +33,14 @@ pub(crate) async fn elect_leaders<'a>(
     if ![PREFERRED, UNCLEAN].contains(&request.election_type) {
         return request.reject((Code::InvalidRequest, "the election type is unknown".into()));
     }
+
     let ElectLeadersRequest { election_type, topic_partitions, .. } = request;
     let broker = &context.broker;
     if let Err(rejection) = broker.log.catch_up().await {
         let error_code = admin_code(rejection.kind);
         return ElectLeadersResponse { error_code, ..Default::default() };
     }
+
     let unreachable = broker.context.metadata.unreachable_nodes();
     let is_led = |info: &PartitionInfo| info.last().phase == Phase::Open && !unreachable.contains(&info.last().leader);
     let result = |partition_id, info: Option<&PartitionInfo>| {
@@ -55,6 +57,7 @@ pub(crate) async fn elect_leaders<'a>(
         };
         ElectionResult { partition_id, error_code, error_message: text }
     };
+
     let replica_election_results = broker.context.metadata.view(|state| {
         if let Some(topics) = topic_partitions {
             let all = topics.into_iter().map(|ElectionTopic { topic, partitions }| {

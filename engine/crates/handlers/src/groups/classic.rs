@@ -32,6 +32,7 @@ pub(crate) async fn join_group<'a>(
         protocols: request.protocols.iter().map(|it| (it.name.to_owned(), it.metadata.to_vec())).collect(),
         needs_id: context.version >= 4,
     };
+
     let joined = match named_coordinator(context, request.group_id, Operation::Read) {
         Ok((coordinator, group)) => {
             tracing::debug!(?group, member = ?request.member_id, reason = ?request.reason, "a member is joining");
@@ -40,6 +41,7 @@ pub(crate) async fn join_group<'a>(
         }
         Err(error) => Err(error),
     };
+
     match joined {
         Ok(joined) => {
             let members = joined.members.into_iter().map(|(member_id, group_instance_id, metadata)| {
@@ -115,12 +117,14 @@ pub(crate) async fn leave_group<'a>(
     } else {
         vec![(member_id, None)]
     };
+
     let left = match named_coordinator(context, group_id, Operation::Read) {
         Ok((coordinator, group)) => coordinator.leave(group, &members).await,
         Err(error) => Err(error),
     };
     let left = left.and_then(|left| if is_batched { Ok(left) } else { left[0].clone().map(|()| left) });
     let error_code = code(&left);
+
     // As in Kafka, an error of the whole request comes without members.
     let left = left.unwrap_or_default();
     let members = members.into_iter().zip(left).map(|((member_id, group_instance_id), left)| MemberResponse {

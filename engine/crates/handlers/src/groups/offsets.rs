@@ -44,7 +44,8 @@ pub(crate) async fn offset_commit<'a>(
             _ => check_topic(context, topic.name, Operation::Read),
         };
         let partitions = topic.partitions.iter().map(|partition| {
-            let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
+            let offset = partition.committed_offset;
+            let metadata = partition.committed_metadata;
             let epoch = partition.committed_leader_epoch;
             let checked = check_offset(context, name, partition.partition_index, offset, epoch, metadata);
             let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
@@ -52,6 +53,7 @@ pub(crate) async fn offset_commit<'a>(
         });
         topics.push(OffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
     }
+
     let may_have_epoch = context.version >= MEMBER_EPOCH_VERSION;
     let generation = request.generation_id_or_member_epoch;
     let member = committing_member(request.member_id, request.group_instance_id, generation, may_have_epoch);
@@ -75,11 +77,13 @@ pub(crate) async fn txn_offset_commit<'a>(
         let found = coordinator(context, request.group_id, Operation::Read).map_err(|error| Code::from(&error))?;
         Ok((transactional_id, found))
     });
+
     for topic in &request.topics {
         let name =
             allowed.as_ref().map_err(|code| *code).and_then(|_| check_topic(context, topic.name, Operation::Read));
         let partitions = topic.partitions.iter().map(|partition| {
-            let (offset, metadata) = (partition.committed_offset, partition.committed_metadata);
+            let offset = partition.committed_offset;
+            let metadata = partition.committed_metadata;
             let epoch = partition.committed_leader_epoch;
             let checked = check_offset(context, name, partition.partition_index, offset, epoch, metadata);
             let error_code = checked.map(|offset| offsets.push(offset)).err().unwrap_or_default();
@@ -87,6 +91,7 @@ pub(crate) async fn txn_offset_commit<'a>(
         });
         topics.push(OffsetCommitResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
     }
+
     if let Ok((transactional_id, (coordinator, group))) = allowed
         && !offsets.is_empty()
     {
@@ -94,16 +99,9 @@ pub(crate) async fn txn_offset_commit<'a>(
         let member = committing_member(request.member_id, request.group_instance_id, generation, true);
         let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
         let adds = Api::TxnOffsetCommit.is_transaction_version_2(context.version);
-        let done = coordinator
-            .commit_in_transaction(
-                group,
-                member,
-                Writer { transactional_id, producer, adds },
-                &offsets,
-                context.session.owner(),
-            )
-            .await
-            .map_err(without_member_epochs);
+        let writer = Writer { transactional_id, producer, adds };
+        let done = coordinator.commit_in_transaction(group, member, writer, &offsets, context.session.owner()).await;
+        let done = done.map_err(without_member_epochs);
         let outcome = match code(&done) {
             Code::InvalidTxnState if context.version >= ABORTABLE_VERSION => Code::TransactionAbortable,
             outcome => outcome,
@@ -158,7 +156,8 @@ pub(crate) async fn offset_fetch<'a>(
     let mut response = OffsetFetchResponse::default();
     if context.version < 8 {
         let group = offsets_of(context, group_id, None, topics, require_stable).await;
-        (response.topics, response.error_code) = (group.topics, group.error_code);
+        response.topics = group.topics;
+        response.error_code = group.error_code;
     }
     // Repeating a large group must not multiply the size of the response.
     let mut seen = HashSet::new();
@@ -197,6 +196,7 @@ async fn offsets_of<'a>(
         // Java consumers rediscover the coordinator after this error, but give up on `COORDINATOR_NOT_AVAILABLE`.
         Err(_) => Err(GroupError::NotCoordinator),
     };
+
     let error_code = code(&found);
     let (mut found, unstable) = found.unwrap_or_default();
     found.retain(|id, _| !unstable.contains(id));
@@ -217,6 +217,7 @@ async fn offsets_of<'a>(
             .map(|(name, indexes)| (name.into(), indexes, Ok(())))
             .collect(),
     };
+
     // Repeating a partition with large metadata must not multiply the size of the response.
     let mut seen = HashSet::new();
     let topics = requested.into_iter().map(|(name, mut indexes, allowed)| {
@@ -254,7 +255,8 @@ async fn delete_offsets<'a>(
     request: OffsetDeleteRequest<'a>,
 ) -> Result<Vec<OffsetDeleteResponseTopic<'a>>, GroupError> {
     let (coordinator, group) = named_coordinator(context, request.group_id, Operation::Delete)?;
-    let (mut ids, mut topics) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut topics = Vec::new();
     for topic in &request.topics {
         let name = check_topic(context, topic.name, Operation::Read);
         let partitions = topic.partitions.iter().map(|it| {
@@ -265,6 +267,7 @@ async fn delete_offsets<'a>(
         });
         topics.push(OffsetDeleteResponseTopic { name: topic.name.echo(), partitions: partitions.collect() });
     }
+
     let subscribed = coordinator.delete_offsets(group, &ids).await?;
     let kept = topics.iter_mut().filter(|topic| subscribed.contains(topic.name)).flat_map(|it| &mut it.partitions);
     kept.filter(|valid| valid.error_code == Code::None)

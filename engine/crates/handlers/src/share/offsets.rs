@@ -60,6 +60,7 @@ async fn describe_group(
         Err(GroupError::UnknownGroup) => Vec::new(),
         Err(error) => return Err(explain(&error)),
     };
+
     let describe_topic = |echo: &str, name: Result<&str, ApiError>, indexes: &[i32]| {
         let partitions = indexes.iter().map(|&partition_index| {
             let key = |it: &SharePartitionDescription| (&*it.topic, it.index as i32).cmp(&(echo, partition_index));
@@ -79,12 +80,14 @@ async fn describe_group(
             partitions: partitions.collect(),
         }
     };
+
     if let Some(topics) = &asked.topics {
         let described = topics.iter().map(|it| {
             describe_topic(it.topic_name.echo(), it.topic_name.topic(session, Operation::Describe), &it.partitions)
         });
         return Ok(described.collect());
     }
+
     let by_topic = known.chunk_by(|one, next| one.topic == next.topic);
     let shown = by_topic.filter(|all| session.allows(Operation::Describe, Resource::Topic(&all[0].topic)));
     let described = shown.map(|all| {
@@ -118,6 +121,7 @@ pub(crate) async fn alter<'a>(
             let topic_id = id_of(broker, &name);
             responses.push(AlteredShareTopic { topic_name: topic.topic_name.echo(), topic_id, partitions });
         }
+
         let resetting = async { broker.groups.of(group)?.reset_share_offsets(group, &starts, session.owner()).await };
         resetting.await.map_err(|error| explain(&error))?;
         audit::changed(session, "set a group's offsets", group);
