@@ -40,7 +40,8 @@ pub fn skip_gaps(offset: Offset, lost: &[Loss]) -> Offset {
 
 /// Returns the parts of `offsets` that are in no gap, in order. `lost` is in the order of its offsets.
 pub fn outside_gaps(offsets: Range<Offset>, lost: &[Loss]) -> Vec<Range<Offset>> {
-    let (mut parts, mut next) = (Vec::new(), offsets.start);
+    let mut parts = Vec::new();
+    let mut next = offsets.start;
     for gap in lost {
         parts.push(next..gap.from.min(offsets.end));
         next = next.max(gap.next);

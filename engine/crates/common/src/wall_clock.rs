@@ -28,7 +28,8 @@ impl WallClock {
         self.now_ms = now_ms;
         self.steady_for_ms = now.duration_since(since).as_millis() as u64;
         if now_ms.abs_diff(since_ms + self.steady_for_ms) > JUMP_MS {
-            (self.since, self.steady_for_ms) = (Some((now_ms, now)), 0);
+            self.since = Some((now_ms, now));
+            self.steady_for_ms = 0;
         }
     }
 

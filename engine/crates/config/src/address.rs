@@ -56,7 +56,10 @@ impl FromStr for ListenerConfig {
         }
         let split = |address| split_address(address).ok_or_else(|| format!("`{address}` is not HOST:PORT"));
         let (host, port) = split(address)?;
-        let (mut advertised, mut plaintext, mut auth) = (None, false, None);
+
+        let mut advertised = None;
+        let mut plaintext = false;
+        let mut auth = None;
         for option in parts {
             match option.split_once('=') {
                 Some(("advertise", address)) if advertised.is_none() => match split(address)? {
@@ -79,6 +82,7 @@ impl FromStr for ListenerConfig {
         if plaintext && auth == Some(Auth::Certificate) {
             return Err("auth=cert needs TLS; remove `plaintext`".into());
         }
+
         let (advertised_host, advertised_port) = advertised.unzip();
         // A host name is advertised as it is, not as the address that it resolves to here.
         let advertised_host = advertised_host.or_else(|| (!is_wildcard(host)).then(|| host.to_owned()));

@@ -20,6 +20,7 @@ pub(crate) fn read<'a>(settings: &'a [Setting], path: &Path) -> Result<Vec<Assig
     let text = read_text(path).map_err(|error| {
         LoadError(format!("cannot read {}: {error}; check --config or WALRUS_CONFIG", path.display()))
     })?;
+
     let source_at = |position: usize| {
         let line = 1 + text.bytes().take(position).filter(|&byte| byte == b'\n').count();
         Source::File { path: path.to_owned(), line }
@@ -29,11 +30,14 @@ pub(crate) fn read<'a>(settings: &'a [Setting], path: &Path) -> Result<Vec<Assig
         let hint = "write `key = value` once per key, and quote text and values with units";
         LoadError(format!("{source}: invalid TOML: {}; {hint}", error.message()))
     })?;
+
     let mut entries: Vec<_> = table.get_ref().iter().collect();
     entries.sort_cold_by_key(|(key, _)| key.span().start);
     let mut assignments: Vec<Assignment<'a>> = Vec::new();
     for (key, value) in entries {
-        let (source, key, value) = (source_at(key.span().start), key.get_ref().as_ref(), value.get_ref());
+        let source = source_at(key.span().start);
+        let key = key.get_ref().as_ref();
+        let value = value.get_ref();
         let fail = |problem: String| LoadError(format!("{source}: {problem}"));
         let Some(setting) = settings.iter().find(|setting| setting.names().any(|name| name == key)) else {
             return Err(fail(describe_unknown(settings, key, value)));
@@ -41,6 +45,7 @@ pub(crate) fn read<'a>(settings: &'a [Setting], path: &Path) -> Result<Vec<Assig
         if let Some(earlier) = assignments.iter().find(|earlier| earlier.setting.name == setting.name) {
             return Err(fail(format!("`{key}` is the same setting as {earlier}; remove one of them")));
         }
+
         let values = match value {
             DeValue::Array(items) if setting.kind == Kind::List => {
                 items.iter().map(|item| scalar(item.get_ref())).collect()

@@ -58,6 +58,7 @@ impl FromStr for OauthIssuer {
         if !(1..=64).contains(&name.len()) || !name.bytes().all(is_plain) {
             return Err("the name must be 1 to 64 of the characters A-Z a-z 0-9 _ -".into());
         }
+
         let mut options = SmallMap::new();
         for part in parts {
             let option = part.split_once('=').filter(|(key, _)| OPTIONS.contains(key));
@@ -67,10 +68,12 @@ impl FromStr for OauthIssuer {
                 return Err(format!("give {key}= exactly one value"));
             }
         }
+
         let option = |key: &str| options.get(key).copied();
         let audience = option("audience").ok_or("add audience=, or tokens for any other service would log in")?;
         let prefix = option("prefix").map_or_else(|| format!("{name}:"), str::to_owned);
         check_user_name(&format!("{prefix}x")).map_err(|error| format!("invalid prefix: {error}"))?;
+
         let keys = match option("jwks") {
             Some(url) if url.contains("://") => KeySource::Url(parse_provider_url(url)?),
             Some(path) => KeySource::File(path.into()),
@@ -87,6 +90,7 @@ impl FromStr for OauthIssuer {
         if let Some(key) = unused.iter().find(|key| options.contains_key(**key)) {
             return Err(format!("{key}= has no effect, because the keys are not fetched with https; remove it"));
         }
+
         let claim = option("claim").unwrap_or("sub").to_owned();
         Ok(OauthIssuer {
             name: name.to_owned(),

@@ -41,6 +41,7 @@ impl Config {
         let partitions = 1..=PARTITIONS_MAX;
         require(partitions.contains(&self.kafka_partitions), "--kafka-partitions", "must be 1 to 10,000")?;
         require(self.max_partitions >= 1, "--max-partitions", "must be at least 1")?;
+
         require(
             !(self.has_peers() && self.remote_storage.as_ref().is_some_and(|url| url.starts_with("file:"))),
             "--remote-storage",
@@ -55,6 +56,7 @@ impl Config {
             "must be at least --monitor-check-ms, so that the nodes detect a copy of the cluster first, and at \
              most 30 days",
         )?;
+
         require(self.producer_state_bytes >= 64 << 10, "--producer-state-bytes", "must be at least 65536")?;
         require(self.share_state_bytes >= 1 << 20, "--share-state-bytes", "must be at least 1 MiB (1048576)")?;
         require(self.group_state_bytes >= 1 << 20, "--group-state-bytes", "must be at least 1 MiB (1048576)")?;
@@ -64,6 +66,7 @@ impl Config {
             "--transaction-state-bytes",
             "must be at least 1 MiB (1048576)",
         )?;
+
         require(
             (1..=self.group_max_session_timeout_ms).contains(&self.group_min_session_timeout_ms),
             "--group-min-session-timeout-ms",
@@ -84,6 +87,7 @@ impl Config {
             "--transaction-max-timeout-ms",
             "must be from 1 to 2,147,483,647",
         )?;
+
         require(self.segment_entries >= 1, "--max-segment-entries", "must be at least 1")?;
         require(self.segment_bytes >= 1, "--max-segment-bytes", "must be at least 1")?;
         require(self.monitor_check_ms >= 1, "--monitor-check-ms", "must be at least 1")?;
@@ -91,12 +95,14 @@ impl Config {
         require(self.writeback_backlog_bytes != Some(0), "--writeback-backlog-bytes", "must be at least 1")?;
         require(self.compaction_bytes_per_second >= 1, "--compaction-bytes-per-second", "must be at least 1")?;
         require(self.repair_bytes_per_second >= 1, "--repair-bytes-per-second", "must be at least 1")?;
+
         require((300..=60_000).contains(&self.election_timeout_ms), "--election-timeout-ms", "must be 300 to 60,000")?;
         require(
             (self.election_timeout_ms..=60_000).contains(&self.lease_timeout_ms),
             "--lease-timeout-ms",
             "must be at most 60,000 and at least --election-timeout-ms, or every election would interrupt all writes",
         )?;
+
         let is_name = |rack: &String| (1..=255).contains(&rack.len());
         require(self.rack.as_ref().is_none_or(is_name), "--rack", "must have 1 to 255 bytes")?;
         require(self.balance_delay_ms >= 100, "--balance-delay-ms", "must be at least 100")?;
@@ -104,6 +110,7 @@ impl Config {
         // rate would therefore hold up repair.
         let is_too_slow = (1..1_000_000).contains(&self.balance_bytes_per_second);
         require(!is_too_slow, "--balance-bytes-per-second", "must be 0 or at least 1000000")?;
+
         require(self.max_connections >= 1, "--max-connections", "must be at least 1")?;
         require(self.read_buffer_bytes >= 4096, "--read-buffer-bytes", "must be at least 4096")?;
         require(self.max_frame_bytes >= 1024, "--max-frame-bytes", "must be at least 1024")?;
@@ -127,6 +134,7 @@ impl Config {
             "--read-buffer-bytes",
             "must be at most a quarter of --request-memory-bytes, or there would be no memory to read requests",
         )?;
+
         self.schema_registry_address()?;
         self.validate_addresses()?;
         self.validate_security()?;

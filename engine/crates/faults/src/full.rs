@@ -29,7 +29,9 @@ impl FullDisk<'_> {
         let filler = mounted_at.join(FILLER);
         let file = File::create(&filler).map_err(Error::io("create the filler file"))?;
         let full = FullDisk { filler, disk: PhantomData };
-        let (mut taken, mut piece) = (0, LARGEST_PIECE);
+
+        let mut taken = 0;
+        let mut piece = LARGEST_PIECE;
         while piece >= BLOCK_BYTES {
             // SAFETY: a plain system call on an open descriptor.
             if unsafe { libc::fallocate(file.as_raw_fd(), 0, taken, piece) } == 0 {

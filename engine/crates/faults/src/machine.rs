@@ -352,7 +352,8 @@ fn write_back_all(directory: &Path) -> io::Result<()> {
 
 /// Calls `sync_file_range`, which does not flush the disk cache. A `length` of 0 means up to the end of the file.
 fn sync_range(file: &File, position: u64, length: u64, flags: libc::c_uint) -> io::Result<()> {
-    let (position, length) = (position as libc::off64_t, length as libc::off64_t);
+    let position = position as libc::off64_t;
+    let length = length as libc::off64_t;
     // SAFETY: a plain system call on an open descriptor.
     let done = unsafe { libc::sync_file_range(file.as_raw_fd(), position, length, flags) };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }

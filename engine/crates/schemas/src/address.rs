@@ -26,6 +26,7 @@ impl FromStr for Address {
         if !formats::IS_AVAILABLE {
             return Err("this build cannot decode records; build it with the Cargo feature `schemas`");
         }
+
         let mut parts = text.split(',');
         let url = parts.next().unwrap_or_default();
         if url.contains('@') {
@@ -39,7 +40,10 @@ impl FromStr for Address {
                 && url.query().is_none()
         };
         let url = url.parse().ok().filter(is_usable).ok_or("expected a URL such as http://localhost:8081")?;
-        let (mut ca, mut user, mut password_file) = (None, None, None);
+
+        let mut ca = None;
+        let mut user = None;
+        let mut password_file = None;
         for part in parts {
             let (option, value) = match part.split_once('=') {
                 Some(("ca", value)) => (&mut ca, value),
@@ -51,6 +55,7 @@ impl FromStr for Address {
                 return Err("give each option exactly one value");
             }
         }
+
         if ca.is_some() && url.scheme_str() == Some("http") {
             return Err("ca= has no effect without https; remove it");
         }

@@ -86,8 +86,10 @@ impl Credential {
         check_iterations(iterations)?;
         require((1..=SALT_BYTES_MAX).contains(&salt.len()), "a salt must have 1 to 256 bytes")?;
         require(salted_password.len() == scram.hash_bytes(), "the salted password does not have the hash's length")?;
+
         let hash = Hash::of(scram)?;
-        let (stored_key, server_key) = (stored_key(hash, salted_password), hash.hmac(salted_password, b"Server Key"));
+        let stored_key = stored_key(hash, salted_password);
+        let server_key = hash.hmac(salted_password, b"Server Key");
         Ok(Credential { scram, iterations, salt: Secret::new(salt), stored_key, server_key })
     }
 

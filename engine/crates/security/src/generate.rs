@@ -63,7 +63,8 @@ impl Authority {
 
     /// Reads a CA that [`Authority::new`] created. The certificate file may hold other CAs too.
     pub fn load(paths: &KeyPairPaths) -> Result<Self, SecurityError> {
-        let (certificate, secret) = (read_file(&paths.certificate)?, Secret::read_private(&paths.key)?);
+        let certificate = read_file(&paths.certificate)?;
+        let secret = Secret::read_private(&paths.key)?;
         let foreign = || {
             SecurityError(format!(
                 "{} and {} are not a CA that `walrus-cli cert` created; use the tool that created them",
@@ -71,12 +72,14 @@ impl Authority {
                 paths.key.display()
             ))
         };
+
         let key = KeyPair::from_pem(&String::from_utf8_lossy(secret.expose())).map_err(|_| foreign())?;
         let subject = format!("CN={}", authority_name(&key)?);
         let all = parse_certificates(&paths.certificate, &certificate)?;
         if !all.iter().filter_map(|der| Details::parse(der)).any(|details| details.subject == subject) {
             return Err(foreign());
         }
+
         let own = Issued { certificate: String::from_utf8_lossy(&certificate).into_owned(), key: secret };
         Ok(Authority { own, issuer: Issuer::new(authority_params(&key)?, key) })
     }
@@ -156,7 +159,8 @@ fn set_validity(params: &mut CertificateParams, validity: Range<SystemTime>) -> 
     let date = |time: SystemTime| {
         rcgen::date_time_ymd(1970, 1, 1) + time.duration_since(UNIX_EPOCH).unwrap_or_default().min(TIME_MAX)
     };
-    (params.not_before, params.not_after) = (date(validity.start), date(validity.end));
+    params.not_before = date(validity.start);
+    params.not_after = date(validity.end);
     Ok(())
 }
 

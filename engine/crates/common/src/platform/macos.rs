@@ -52,7 +52,8 @@ pub fn times_slept() -> i64 {
 
 /// Returns a value of at most `N` bytes, followed by zeros.
 fn sysctl<const N: usize>(name: &CStr) -> Option<[u8; N]> {
-    let (mut value, mut length) = ([0_u8; N], N);
+    let mut value = [0_u8; N];
+    let mut length = N;
     // SAFETY: `name` ends in zero, and the call writes at most `length` bytes to `value`.
     let result = unsafe {
         libc::sysctlbyname(name.as_ptr(), value.as_mut_ptr().cast(), &raw mut length, std::ptr::null_mut(), 0)

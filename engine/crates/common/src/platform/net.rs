@@ -164,7 +164,8 @@ mod real {
     /// Enables TCP keepalive, which keeps idle connections open through firewalls and detects dead peers. Accepted
     /// sockets inherit the setting. Errors are ignored.
     fn keep_alive(socket: &impl AsFd) {
-        let (time, interval) = (Duration::from_secs(60), Duration::from_secs(10));
+        let time = Duration::from_secs(60);
+        let interval = Duration::from_secs(10);
         let keepalive = TcpKeepalive::new().with_time(time).with_interval(interval).with_retries(3);
         let _ = SockRef::from(socket).set_tcp_keepalive(&keepalive);
     }
@@ -275,7 +276,8 @@ mod real {
         #[cfg(target_os = "linux")]
         for mark in [libc::c_int::try_from(2 * bytes).unwrap_or(libc::c_int::MAX), 1] {
             use std::os::fd::AsRawFd;
-            let (value, length) = ((&raw const mark).cast(), size_of_val(&mark) as libc::socklen_t);
+            let value = (&raw const mark).cast();
+            let length = size_of_val(&mark) as libc::socklen_t;
             // SAFETY: the descriptor is open, and `value` points to `length` bytes.
             unsafe { libc::setsockopt(stream.as_raw_fd(), libc::SOL_SOCKET, libc::SO_RCVLOWAT, value, length) };
         }

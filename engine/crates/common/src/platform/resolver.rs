@@ -77,10 +77,12 @@ impl Resolver {
             }
             _ => {}
         }
+
         let name = names.entry(address.to_owned()).or_default().clone();
         name.send_modify(|name| name.ended = None);
         let lookup = Arc::clone(&self.lookup);
-        let (looked_up, owned) = (name.clone(), address.to_owned());
+        let looked_up = name.clone();
+        let owned = address.to_owned();
         let spawned = std::thread::Builder::new().name("walrus-lookup".into()).spawn(move || {
             let began = Instant::now();
             let answer = lookup(&owned);

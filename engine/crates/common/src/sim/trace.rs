@@ -73,7 +73,8 @@ pub fn event(what: &str, numbers: &[u64], bytes: &[u8]) {
 
 /// Like [`event`], but also keeps the text for failure reports.
 pub fn note(place: impl Into<String>, what: impl Into<String>) {
-    let (place, what) = (place.into(), what.into());
+    let place = place.into();
+    let what = what.into();
     event("note", &[], format!("{place} {what}").as_bytes());
     TRACE.with_borrow_mut(|trace| {
         let note = Note { at: elapsed(), place, what };

@@ -70,14 +70,17 @@ impl Failures {
     /// Counts a failure. Returns false if it exceeds the limit and must not be logged. The number of omitted failures
     /// is then logged after one `WINDOW`.
     fn count(&'static self, user: Option<&str>, host: IpAddr) -> bool {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         state.total += 1;
         if state.window_end.is_none_or(|end| end <= now) {
-            (state.window_end, state.logged) = (Some(now + WINDOW), LineLimit::new());
+            state.window_end = Some(now + WINDOW);
+            state.logged = LineLimit::new();
         }
         if state.logged.admit(user, host) {
             return true;
         }
+
         state.omitted += 1;
         if state.omitted == 1 {
             drop(state);
@@ -118,13 +121,15 @@ pub fn login_failed(user: Option<&str>, host: IpAddr, reason: impl Display) {
     if !FAILED_LOGINS.count(None, host) {
         return;
     }
-    let (user, reason) = (user.map(clip), describe(reason));
+    let user = user.map(clip);
+    let reason = describe(reason);
     tracing::warn!(target: "audit", user, %host, ?reason, "failed to log in");
 }
 
 /// Records a denial, with the command that would allow the operation.
 pub(crate) fn denied(session: &Session, operation: Operation, resource: Resource<'_>) {
-    let (Some(principal), Some(host)) = (session.principal(), session.host()) else { return };
+    let Some(principal) = session.principal() else { return };
+    let Some(host) = session.host() else { return };
     if !DENIALS.count(Some(principal.name()), host) {
         return;
     }
@@ -134,7 +139,8 @@ pub(crate) fn denied(session: &Session, operation: Operation, resource: Resource
         Resource::Cluster => "--cluster".to_owned(),
         Resource::TransactionalId(name) => format!("--transactional-id {}", shell_word(name)),
     };
-    let (user, kind) = (shell_word(principal.name()), resource.resource_type());
+    let user = shell_word(principal.name());
+    let kind = resource.resource_type();
     tracing::warn!(
         target: "audit", user = ?clip(principal.name()), %host, %operation, %kind, name = ?clip(resource.name()),
         "denied a request; to allow it, run `walrus-cli acl add --user {user} --operation {operation} {target}`"
@@ -144,7 +150,8 @@ pub(crate) fn denied(session: &Session, operation: Operation, resource: Resource
 /// Records a change that has taken effect. `action` is a phrase such as "deleted a topic", and `subject` names what
 /// has changed. In open mode there is no user to hold to account, so nothing is recorded.
 pub fn changed(session: &Session, action: &'static str, subject: impl Display) {
-    let (Some(principal), Some(host)) = (session.principal(), session.host()) else { return };
+    let Some(principal) = session.principal() else { return };
+    let Some(host) = session.host() else { return };
     tracing::info!(target: "audit", user = ?clip(principal.name()), %host, subject = ?describe(subject), "{action}");
 }
 

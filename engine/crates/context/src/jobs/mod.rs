@@ -240,7 +240,9 @@ impl Jobs {
                 error: Some(error),
                 ..FailingRequest::unnamed((*kind).into(), 1)
             }));
-            reported.extend((others > 0).then(|| FailingRequest::unnamed((*kind).into(), others)));
+            if others > 0 {
+                reported.push(FailingRequest::unnamed((*kind).into(), others));
+            }
         }
         reported
     }

@@ -38,7 +38,8 @@ pub struct Decoders {
 
 impl Default for Decoders {
     fn default() -> Self {
-        let (small, large) = (Arc::new(Semaphore::new(SMALL_DECODERS)), Arc::new(Semaphore::new(1)));
+        let small = Arc::new(Semaphore::new(SMALL_DECODERS));
+        let large = Arc::new(Semaphore::new(1));
         Decoders { small, large, idle: Arc::default(), recompressors: Box::default() }
     }
 }

@@ -23,11 +23,13 @@ pub(crate) struct WallClock {
 impl WallClock {
     /// Compiles the library into `directory` and starts with an offset of zero.
     pub(crate) fn start(directory: &Path) -> Result<Self, Error> {
-        let (source, library) = (directory.join("wall_clock.rs"), directory.join("wall_clock.so"));
+        let source = directory.join("wall_clock.rs");
+        let library = directory.join("wall_clock.so");
         fs::write(&source, LIBRARY).map_err(Error::io("write the clock library's source"))?;
         let mut compile = Command::new("rustc");
         compile.args(["--edition=2024", "--crate-type=cdylib", "-O", "-o"]).arg(&library).arg(source);
         mounts::run(&mut compile)?;
+
         let clock = WallClock { library, ahead: directory.join("seconds_ahead") };
         File::create(&clock.ahead).map_err(Error::io("create the clock file"))?;
         clock.set(0)?;

@@ -85,6 +85,7 @@ impl Avro {
         if let Schema::Ref { name } = schema {
             return names.get(name).copied().ok_or_else(|| format!("the type {name} is not defined"));
         }
+
         // A record gets its place first, because its fields may refer to it.
         let index = self.types.len();
         self.types.push(Type::Null);

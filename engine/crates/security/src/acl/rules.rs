@@ -64,7 +64,8 @@ struct Patterns {
 
 impl Patterns {
     fn add(&mut self, acl: &Acl) {
-        let (name, verdicts) = (&acl.resource_name, Verdicts::of(acl));
+        let name = &acl.resource_name;
+        let verdicts = Verdicts::of(acl);
         let entry = match acl.pattern_type {
             PatternType::Literal if name == WILDCARD => &mut self.wildcard,
             PatternType::Literal => self.literals.entry(name.clone()).or_default(),
@@ -115,7 +116,8 @@ impl Index {
     }
 
     pub(crate) fn rules(&self, principal: &Principal, host: IpAddr) -> Rules {
-        let (name, host) = (principal.name(), Some(host.to_canonical()));
+        let name = principal.name();
+        let host = Some(host.to_canonical());
         let keys = [(name, host), (name, None), (WILDCARD, host), (WILDCARD, None)];
         Rules { tables: keys.map(|(name, host)| self.0.get(&(name.to_owned(), host)).cloned()), ..Rules::DENY_ALL }
     }

@@ -36,7 +36,8 @@ impl NodeConfigs {
     /// Only the `changed` parts must be valid now. The others are in use already, and one that has expired since must
     /// not prevent the renewal of another.
     pub(crate) fn new(files: &NodeFiles, changed: &[Part]) -> Result<Self, SecurityError> {
-        let (roots, node) = (roots(&files.ca)?, certified_key(&files.node)?);
+        let roots = roots(&files.ca)?;
+        let node = certified_key(&files.node)?;
         let peers = client_verifier(Arc::clone(&roots));
         if changed.contains(&Part::Node) {
             check_node_certificate(files, &node.cert, Arc::clone(&roots), &*peers)?;
@@ -134,10 +135,13 @@ fn check_node_certificate(
     as_client: &dyn ClientCertVerifier,
 ) -> Result<(), SecurityError> {
     let as_server = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER)).build();
-    let (leaf, rest, now) = (&chain[0], &chain[1..], UnixTime::now());
+    let leaf = &chain[0];
+    let rest = &chain[1..];
+    let now = UnixTime::now();
     let verified = as_server.expect("there is a root").verify_server_cert(leaf, rest, &node_name(), &[], now);
     verified.and_then(|_| as_client.verify_client_cert(leaf, rest, now)).map(drop).map_err(|error| {
-        let (node, ca) = (files.node.certificate.path.display(), files.ca.path.display());
+        let node = files.node.certificate.path.display();
+        let ca = files.ca.path.display();
         SecurityError(format!("failed to verify {node} against {ca}: {}", explain(&error)))
     })
 }

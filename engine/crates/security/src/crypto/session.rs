@@ -112,11 +112,14 @@ impl Session {
         CIPHERTEXT.with_borrow_mut(|scratch| {
             let (read, is_drained) = recv(&mut scratch[..room.clamp(READ_BYTES_MIN, READ_BYTES_MAX)])?;
             self.has_ended |= read == 0;
-            let (mut ciphertext, mut left) = (&scratch[..read], room);
+
+            let mut ciphertext = &scratch[..read];
+            let mut left = room;
             while !ciphertext.is_empty() && !self.has_ended {
                 let fed = self.connection.read_tls(&mut ciphertext)?;
                 let state = self.connection.process_new_packets().map_err(|error| failure(&error))?;
                 self.has_ended |= state.peer_has_closed();
+
                 let decrypted = state.plaintext_bytes_to_read();
                 let held = (self.undecrypted_bytes + fed).saturating_sub(decrypted);
                 self.undecrypted_bytes = if decrypted > 0 { held.min(fed) } else { held };
@@ -124,15 +127,18 @@ impl Session {
                     let text = "the other side sent too many TLS records without data; check its TLS library";
                     return Err(io::Error::new(io::ErrorKind::InvalidData, text));
                 }
+
                 let mut reader = self.connection.reader();
                 while let Ok(chunk @ [_, ..]) = reader.fill_buf() {
-                    let (length, (now, later)) = (chunk.len(), chunk.split_at(left.min(chunk.len())));
+                    let length = chunk.len();
+                    let (now, later) = chunk.split_at(left.min(chunk.len()));
                     buffer.put_slice(now);
                     self.received.extend_from_slice(later);
                     left -= now.len();
                     reader.consume(length);
                 }
             }
+
             // rustls shrinks its empty buffer only when it is asked to read.
             let _ = self.connection.read_tls(&mut NoInput);
             Ok((room - left, is_drained))

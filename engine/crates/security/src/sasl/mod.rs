@@ -217,15 +217,18 @@ impl Logins {
             Some(user) => (&user.credentials[..], Ok(Principal::new(name, Some(user.id)))),
             None => (&[][..], Err(UNKNOWN_USER)),
         };
+
         // Computed for known users too, so that both take the same time. Without a seed there are no users to hide.
         let seed = access.seed.as_ref().map_or(&[][..], Secret::expose);
         let decoy = Credential::decoy(scram.unwrap_or(Scram::Sha256), seed, name).expect("`new` has used the hashes");
+
         let superseded = access.users.get(name).and_then(|user| user.superseded);
         let is_wanted = |credential: &&Credential| match scram {
             Some(scram) => credential.scram() == scram,
             None => Some(credential.scram()) != superseded,
         };
-        let (credentials, name): (Vec<_>, _) = (all.iter().filter(is_wanted).cloned().collect(), name.to_owned());
+        let credentials: Vec<_> = all.iter().filter(is_wanted).cloned().collect();
+        let name = name.to_owned();
         if credentials.is_empty() {
             let reason = if scram.is_some() { NO_CREDENTIAL } else { NEWEST_DELETED };
             return Candidate { credentials: vec![decoy], name, principal: principal.and(Err(reason)) };

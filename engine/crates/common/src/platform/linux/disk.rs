@@ -129,8 +129,10 @@ fn is_cached_by_cachestat(file: &File, position: u64, length: usize) -> bool {
     use std::os::fd::AsRawFd;
     const SYS_CACHESTAT: libc::c_long = 451;
     let pages = (position as usize % page_bytes() + length).div_ceil(page_bytes());
-    // `struct cachestat_range`, and `struct cachestat`, whose first field counts the cached pages.
-    let (range, mut counts) = ([position, length as u64], [0_u64; 5]);
+    // `struct cachestat_range`.
+    let range = [position, length as u64];
+    // `struct cachestat`, whose first field counts the cached pages.
+    let mut counts = [0_u64; 5];
     // SAFETY: both arrays have the layout of their structures, and live through the call.
     let result = unsafe { libc::syscall(SYS_CACHESTAT, file.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) };
     result == 0 && counts[0] == pages as u64
@@ -145,7 +147,8 @@ fn cached_pages(file: &File, position: u64, length: usize) -> Option<impl Iterat
     use std::os::fd::AsRawFd;
     let page_bytes = page_bytes();
     let before = position as usize % page_bytes;
-    let (start, length) = ((position - before as u64) as libc::off_t, before + length);
+    let start = (position - before as u64) as libc::off_t;
+    let length = before + length;
     let mut pages = vec![0_u8; length.div_ceil(page_bytes)];
     // SAFETY: the mapping is new, is never accessed, and is removed before the block ends. `pages` has one byte for
     // each of its pages.
@@ -207,7 +210,8 @@ fn read_ahead(file: &File, position: u64, length: u64) {
 fn load_chunk(file: &File, position: u64) -> bool {
     use std::os::fd::AsRawFd;
     const MADV_POPULATE_READ: libc::c_int = 22;
-    let (start, length) = (position as libc::off_t, page_bytes());
+    let start = position as libc::off_t;
+    let length = page_bytes();
     // SAFETY: the mapping is new, is never accessed, and is removed before the block ends. A read error fails the
     // call instead of raising `SIGBUS`.
     unsafe {
@@ -248,7 +252,8 @@ fn reserve(file: &File, position: u64, length: u64) -> io::Result<()> {
 fn write_back(file: &File, position: u64, length: u64, wait: bool) -> io::Result<()> {
     use std::os::fd::AsRawFd;
     let flags = if wait { libc::SYNC_FILE_RANGE_WAIT_BEFORE } else { libc::SYNC_FILE_RANGE_WRITE };
-    let (position, length) = (position as libc::off64_t, length as libc::off64_t);
+    let position = position as libc::off64_t;
+    let length = length as libc::off64_t;
     // SAFETY: a plain system call on an open descriptor.
     if unsafe { libc::sync_file_range(file.as_raw_fd(), position, length, flags) } == 0 {
         return Ok(());

@@ -44,9 +44,11 @@ impl Mapping {
     /// Returns `None` if the file cannot be mapped or a page cannot be read. In the second case, the bytes may turn into
     /// zeros while `inspect` runs.
     pub fn load<T>(file: &File, range: &Range<u64>, inspect: impl FnOnce(&[u8]) -> T) -> Option<(Self, T)> {
-        let (skipped, length) = ((range.start % CHUNK_BYTES) as usize, (range.end - range.start) as usize);
+        let skipped = (range.start % CHUNK_BYTES) as usize;
+        let length = (range.end - range.start) as usize;
         let position = range.start - skipped as u64;
         let memory = MmapOptions::new().offset(position).len(Self::bytes_for(range)).map_raw_read_only(file).ok()?;
+
         if memory.advise(Advice::HugePage).is_err() {
             RealDisk.read_ahead(file, range.start, length as u64);
         }
@@ -55,6 +57,7 @@ impl Mapping {
         if populated.is_err_and(|error| error.kind() != io::ErrorKind::InvalidInput) {
             return None;
         }
+
         let guard = Guard::new(&memory)?;
         // SAFETY: the range lies within the mapping, and the guard keeps all of it readable. The store never changes
         // the bytes of a written batch, and the result is discarded if the handler has replaced them.
@@ -90,7 +93,9 @@ impl Mapping {
 /// Each call has a pipe of its own. What the socket does not accept is dropped with it, so it cannot reach another client.
 fn splice(socket: BorrowedFd<'_>, pieces: &[libc::iovec]) -> io::Result<usize> {
     let (reader, writer) = io::pipe()?;
-    let (reader, writer, flags) = (reader.as_raw_fd(), writer.as_raw_fd(), libc::SPLICE_F_NONBLOCK);
+    let reader = reader.as_raw_fd();
+    let writer = writer.as_raw_fd();
+    let flags = libc::SPLICE_F_NONBLOCK;
     // SAFETY: the descriptors stay open until the function returns, and the kernel only reads the pieces.
     unsafe {
         checked(libc::fcntl(writer, libc::F_SETPIPE_SZ, PIPE_BYTES as c_int) as isize)?;
@@ -227,7 +232,8 @@ mod tests {
                 }) as u64;
                 ranges.retain_mut(|range| {
                     let step = sent.min(range.end - range.start);
-                    (range.start, sent) = (range.start + step, sent - step);
+                    range.start += step;
+                    sent -= step;
                     range.start < range.end
                 });
             }

@@ -68,6 +68,7 @@ fn visit_keys<H: Hasher + Clone>(
             skip(&mut input, unread)?;
             record
         };
+
         // Earlier versions stored batches with wrong deltas.
         if !deltas.contains(&i64::from(record.delta)) {
             return Err(io::ErrorKind::InvalidData.into());
@@ -80,7 +81,10 @@ fn visit_keys<H: Hasher + Clone>(
 
 #[inline]
 fn read_key<H: Hasher + Clone>(record: &mut impl BufRead, hasher: &H) -> io::Result<KeyedRecord<H>> {
-    let (_attributes, _time_delta, delta) = (read_byte(record)?, read_varlong(record)?, read_varint(record)?);
+    let _attributes = read_byte(record)?;
+    let _time_delta = read_varlong(record)?;
+    let delta = read_varint(record)?;
+
     let mut key = None;
     if let Ok(key_bytes) = u64::try_from(read_varint(record)?) {
         let hasher = key.insert(hasher.clone());
@@ -142,6 +146,7 @@ impl Thinner {
         let Totals { count, first_time_delta, max_ms, end } =
             self.put_records(header, batch, from, keep, decoder, out).inspect_err(|_| out.truncate(start))?;
         assert!(count > 0, "a thinned batch keeps a record");
+
         let times = if header.attributes & APPEND_TIME == 0 {
             (header.times.base_ms.wrapping_add(first_time_delta), max_ms)
         } else {
@@ -151,12 +156,14 @@ impl Thinner {
         set_records(thinned, count, times);
         let last_delta = end - from - 1;
         thinned[23..27].copy_from_slice(&last_delta.to_be_bytes());
+
         // The producer state lists a batch by its first offset, so only the first part of a split one keeps its
         // producer. That part must end at the batch's last sequence number, or a new leader would reject the next one.
         if let Some(sequence) = header.sequence {
             let first = (i64::from(sequence.last) - i64::from(last_delta)).rem_euclid(SEQUENCE_END) as i32;
             thinned[53..57].copy_from_slice(&first.to_be_bytes());
         }
+
         let producer = if from == 0 { producer } else { ProducerFields::Clear };
         let part = Header { base_offset: header.base_offset + i64::from(from), ..*header };
         finish(&part, header.attributes & (CODEC_MASK | APPEND_TIME), producer, thinned);
@@ -181,6 +188,7 @@ impl Thinner {
             filter.fill(out, usize::MAX)?;
             return Ok(filter.totals);
         }
+
         let start = out.len();
         for &effort in Effort::of(codec) {
             out.truncate(start);
@@ -287,8 +295,11 @@ impl<R: BufRead, F: Fn(u32) -> bool> Filter<R, F> {
     fn begin_record(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
         let length = read_length(&mut self.input)?;
         let record = &mut (&mut self.input).take(length);
-        let (attributes, time_delta, delta) = (read_byte(record)?, read_varlong(record)?, read_varint(record)?);
+        let attributes = read_byte(record)?;
+        let time_delta = read_varlong(record)?;
+        let delta = read_varint(record)?;
         let rest = record.limit();
+
         if delta < i64::from(self.from) || !(self.keep)(delta as u32) {
             return skip(&mut self.input, rest);
         }
@@ -297,6 +308,7 @@ impl<R: BufRead, F: Fn(u32) -> bool> Filter<R, F> {
             self.records_left = 0;
             return Ok(());
         }
+
         let delta = delta - i64::from(self.from);
         let totals = &mut self.totals;
         if totals.count == 0 {
@@ -304,6 +316,7 @@ impl<R: BufRead, F: Fn(u32) -> bool> Filter<R, F> {
         }
         totals.count += 1;
         totals.max_ms = totals.max_ms.max(self.base_ms.wrapping_add(time_delta));
+
         let time_delta = time_delta.wrapping_sub(totals.first_time_delta);
         put_varint(out, 1 + varint_bytes(time_delta) + varint_bytes(delta) + rest as i64);
         out.put_u8(attributes);

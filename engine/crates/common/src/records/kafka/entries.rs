@@ -19,7 +19,8 @@ pub struct Entry {
 
 /// Encodes at least one entry as a batch whose records have the timestamp `time_ms`.
 pub fn from_entries(entries: impl ExactSizeIterator<Item = Entry>, time_ms: u64) -> Vec<u8> {
-    let (mut batch, mut record) = (Vec::new(), Vec::new());
+    let mut batch = Vec::new();
+    let mut record = Vec::new();
     begin_batch(&mut batch, 0, entries.len() as u64, time_ms);
     for (delta, entry) in (0..).zip(entries) {
         record.clear();
@@ -53,7 +54,8 @@ pub fn entries(header: &Header, batch: &[u8]) -> Option<Vec<Entry>> {
 fn read_entry(record: &[u8]) -> std::io::Result<Entry> {
     // Skip the attributes.
     let rest = &mut record.get(1..).unwrap_or_default();
-    let (_time_delta, _offset_delta) = (read_varlong(rest)?, read_varint(rest)?);
+    let _time_delta = read_varlong(rest)?;
+    let _offset_delta = read_varint(rest)?;
     let owned = |rest: &mut &[u8]| read_field(rest).map(|field| field.map(<[u8]>::to_vec));
     let mut entry = Entry { key: owned(rest)?, value: owned(rest)?, headers: Vec::new() };
     for _ in 0..read_length(rest)? {

@@ -93,7 +93,9 @@ impl Matcher {
 
     /// Adds the next piece of the key.
     pub(super) fn push_key(&mut self, piece: &[u8]) {
-        if let (Some(key), Some(seen)) = (&self.filter.key, self.key_bytes) {
+        if let Some(key) = &self.filter.key
+            && let Some(seen) = self.key_bytes
+        {
             self.key_bytes = key[seen..].starts_with(piece).then_some(seen + piece.len());
         }
         self.push(piece);

@@ -114,7 +114,9 @@ pub struct ProducerSequence {
 
 impl ProducerSequence {
     fn read(header: &[u8; HEADER_BYTES]) -> Option<Self> {
-        let (producer_id, epoch, first) = (i64_at(header, 43), i16_at(header, 51), i32_at(header, 53));
+        let producer_id = i64_at(header, 43);
+        let epoch = i16_at(header, 51);
+        let first = i32_at(header, 53);
         let last = (i64::from(first) + i64::from(i32_at(header, 23).max(0))) % SEQUENCE_END;
         (producer_id >= 0 && first >= 0).then_some(ProducerSequence { producer_id, epoch, first, last: last as i32 })
     }

@@ -86,8 +86,11 @@ pub fn are_identical((one, one_batch): (&Header, &[u8]), (other, other_batch): (
 fn read_view<'a>(header: &Header, records: &mut &'a [u8]) -> io::Result<(i64, RecordView<'a>)> {
     // Skip the attributes.
     let rest = &mut read_field(records)?.and_then(|record| record.get(1..)).ok_or(io::ErrorKind::InvalidData)?;
-    let (time_delta, offset_delta) = (read_varlong(rest)?, read_varint(rest)?);
-    let (key, value, count) = (read_field(rest)?, read_field(rest)?, read_length(rest)?);
+    let time_delta = read_varlong(rest)?;
+    let offset_delta = read_varint(rest)?;
+    let key = read_field(rest)?;
+    let value = read_field(rest)?;
+    let count = read_length(rest)?;
     let record =
         RecordView { time_ms: header.time_ms(time_delta), key, value, headers: Headers { count, bytes: rest } };
     Ok((header.base_offset.wrapping_add(offset_delta), record))
@@ -106,7 +109,8 @@ impl BatchBuilder {
     /// Appends a record.
     pub fn push(&mut self, record: &RecordView<'_>) {
         if self.count == 0 {
-            (self.base_ms, self.max_ms) = (record.time_ms, record.time_ms);
+            self.base_ms = record.time_ms;
+            self.max_ms = record.time_ms;
         }
         self.max_ms = self.max_ms.max(record.time_ms);
         let out = &mut self.records;

@@ -107,6 +107,7 @@ impl Reader<'_> {
             return Err(TOO_DEEP.into());
         }
         self.charge(MESSAGE_BYTES)?;
+
         while !input.is_empty() {
             self.charge(VALUE_BYTES)?;
             let tag = varint(input)?;
@@ -116,6 +117,7 @@ impl Reader<'_> {
             self.charge(field.as_ref().and_then(FieldDescriptor::containing_oneof).map_or(0, |it| it.fields().len()))?;
             let extension = || known.and_then(|(message, number)| message.get_extension(number));
             let kind = field.map(|it| it.kind()).or_else(|| extension().map(|it| it.kind()));
+
             match tag & 7 {
                 0 => _ = varint(input)?,
                 1 => _ = take(input, 8)?,

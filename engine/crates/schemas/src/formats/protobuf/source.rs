@@ -13,9 +13,13 @@ const TOKEN_COST: usize = 16;
 /// Returns `text` without comments, lists of options, and strings other than plain names and paths.
 pub(super) fn reduce(mut text: &str) -> Result<String, String> {
     let mut reduced = String::new();
-    let (mut cost, mut braces, mut brackets) = (0, 0_usize, 0_usize);
-    // The length of the current name with all its parts, and whether its last token was a dot.
-    let (mut name_bytes, mut is_after_dot) = (0, false);
+    let mut cost = 0;
+    let mut braces = 0_usize;
+    let mut brackets = 0_usize;
+    // The length of the current name with all its parts.
+    let mut name_bytes = 0;
+    let mut is_after_dot = false;
+
     while !text.is_empty() {
         let (token, rest) = text.split_at(token_bytes(text)?);
         text = rest;

@@ -92,12 +92,14 @@ impl RecordReader<'_> {
         if delta < first_delta {
             return Ok(Some((delta, None)));
         }
+
         let Scanner { matcher, limits, key, value, scanned_bytes, keeps_all, met } = scanner;
         let input = &mut self.input;
         *scanned_bytes += input.limit();
         matcher.begin_record();
         let key_bytes = read_field(input, key, limits.field_bytes, matcher, Matcher::push_key)?;
         let value_bytes = read_field(input, value, limits.value_bytes, matcher, Matcher::push)?;
+
         let header_count = read_length(input)?;
         let mut headers = Vec::new();
         for index in 0..header_count {
@@ -113,8 +115,11 @@ impl RecordReader<'_> {
             };
             let name = read()?.unwrap_or_default();
             let value = read()?;
-            headers.extend(is_kept.then_some((name, value)));
+            if is_kept {
+                headers.push((name, value));
+            }
         }
+
         *met = matcher.met(key_bytes.is_some());
         let record = (*keeps_all || met.is_all()).then(|| ClippedRecord {
             time_ms,

@@ -31,7 +31,8 @@ impl RecordReader<'_> {
     /// Reads the rest of the record for which [`RecordReader::advance_to_key`] has returned these values.
     pub fn read_from_key(&mut self, delta: u64, time_ms: i64) -> io::Result<EntireRecord> {
         let input = &mut self.input;
-        let (key, value) = (read_bytes(input)?, read_bytes(input)?);
+        let key = read_bytes(input)?;
+        let value = read_bytes(input)?;
         let mut headers = Vec::new();
         for _ in 0..read_length(input)? {
             headers.push((read_bytes(input)?.unwrap_or_default(), read_bytes(input)?));

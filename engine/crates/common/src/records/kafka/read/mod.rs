@@ -52,7 +52,8 @@ impl<'a> RecordReader<'a> {
         if !self.advance()? {
             return Ok(None);
         }
-        let (header, input) = (&self.header, &mut self.input);
+        let header = &self.header;
+        let input = &mut self.input;
         let Fields { time_delta, offset_delta, value_bytes, .. } = read_fields(input)?;
         if value_bytes > input.limit() {
             return Err(io::ErrorKind::InvalidData.into());
@@ -68,7 +69,9 @@ impl<'a> RecordReader<'a> {
             return Ok(None);
         }
         let input = &mut self.input;
-        let (_attributes, time_delta, delta) = (read_byte(input)?, read_varlong(input)?, read_length(input)?);
+        let _attributes = read_byte(input)?;
+        let time_delta = read_varlong(input)?;
+        let delta = read_length(input)?;
         Ok(Some((delta, self.header.time_ms(time_delta))))
     }
 
@@ -108,7 +111,8 @@ struct Fields {
 #[inline]
 fn read_fields(record: &mut impl BufRead) -> io::Result<Fields> {
     let _attributes = read_byte(record)?;
-    let (time_delta, offset_delta) = (read_varlong(record)?, read_varint(record)?);
+    let time_delta = read_varlong(record)?;
+    let offset_delta = read_varint(record)?;
     let key_bytes = read_varint(record)?;
     skip(record, key_bytes.max(0) as u64)?;
     Ok(Fields { time_delta, offset_delta, has_key: key_bytes >= 0, value_bytes: read_nullable_length(record)? })
@@ -166,10 +170,12 @@ pub(super) fn validate(
             let mut record = (&mut input).take(length);
             (validate_record(&mut record)?, record.limit())
         };
+
         if unread > 0 || !deltas.contains(&fields.offset_delta) {
             return Err(io::ErrorKind::InvalidData.into());
         }
         deltas.start = fields.offset_delta + 1;
+
         let time_ms = times.base_ms.wrapping_add(fields.time_delta);
         contents.add(length, time_ms, fields.has_key);
         let mut record = Contents::EMPTY;
@@ -324,6 +330,7 @@ fn gather(
             if at < found.next {
                 continue;
             }
+
             let is_next = found.count == 0 || at == found.next;
             let list_bytes = found.list.len() + PREFIX_BYTES + record.value_bytes;
             let fits = found.count == 0 || list_bytes <= max_bytes;
@@ -336,13 +343,17 @@ fn gather(
             if list_bytes > max_bytes.max(reserved_bytes) {
                 return Err(PayloadError::TooLarge(list_bytes));
             }
+
             records.put_value(&record, &mut found.list)?;
-            (found.count, found.next) = (found.count + 1, at + 1);
+            found.count += 1;
+            found.next = at + 1;
         }
+
         if found.count > 0 && found.next < end {
             return Ok(());
         }
-        (base, found.next) = (end, found.next.max(end));
+        base = end;
+        found.next = found.next.max(end);
     }
     Ok(())
 }
