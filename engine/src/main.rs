@@ -21,6 +21,7 @@ fn main() -> ExitCode {
     if arguments.subcommand().is_some() {
         return Tool::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit()).run();
     }
+
     // Print warnings directly. Logging has not started yet, because the log level is one of the settings.
     let warn = |warning| drop(writeln!(std::io::stderr(), "walrus: warning: {warning}"));
     let config = match walrus_config::load(&arguments, std::env::vars_os(), warn) {
@@ -30,6 +31,7 @@ fn main() -> ExitCode {
     if let Err(error) = defaults::from_flags(&config) {
         return invalid(&error);
     }
+
     if arguments.get_flag(walrus_config::CHECK_CONFIG) {
         if let Err(error) = Security::load(&config) {
             return invalid(&error);
@@ -44,10 +46,12 @@ fn main() -> ExitCode {
         let _ = write!(std::io::stdout(), "{}", config.listing);
         return ExitCode::SUCCESS;
     }
+
     if let Err(error) = walrus_logging::start(&config.log_filter) {
         eprintln!("walrus: failed to start the log thread: {error}; check the limit on threads");
         return ExitCode::FAILURE;
     }
+
     let ended = node::run(config);
     if let Err(error) = &ended {
         walrus_logging::print(&format!("walrus: {error}"));

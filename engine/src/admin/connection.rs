@@ -90,7 +90,8 @@ pub(super) async fn accept(
     admin: Option<&Arc<Admin>>,
 ) -> Infallible {
     let slots = LoginSlots::new(fd_limit::for_port_strangers(fd_limit::limit()).min(SLOTS));
-    let (seats, mut connections) = (Arc::new(Budget::new(SEATS)), JoinSet::new());
+    let seats = Arc::new(Budget::new(SEATS));
+    let mut connections = JoinSet::new();
     loop {
         match listener.accept().await {
             Ok((socket, address)) => {

@@ -74,10 +74,13 @@ fn respond_while_starting(request: &Request<Incoming>) -> Reply {
 /// Requests in flight at that point are dropped.
 pub async fn run(listener: TcpListener, status: Arc<Status>, registry: Option<Registry>, login_runtime: Handle) {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-    let (api, passwords) = (Api::new(Arc::clone(&status), registry), PasswordCache::default());
-    let (broker, tokens) = (Arc::clone(status.broker()), AuditedTokens::default());
+    let api = Api::new(Arc::clone(&status), registry);
+    let passwords = PasswordCache::default();
+    let broker = Arc::clone(status.broker());
+    let tokens = AuditedTokens::default();
     let admin =
         Arc::new(Admin { broker, status, api, passwords, tokens, is_loopback, request_runtime: Handle::current() });
+
     let https = Https::of(admin.broker.security.as_ref(), &admin.broker.context.config);
     tokio::select! {
         never = connection::accept(&listener, https.as_ref(), &login_runtime, Some(&admin)) => match never {},
@@ -108,6 +111,7 @@ impl Admin {
                 "GET, HEAD",
             );
         }
+
         let response = match request.uri().path() {
             "/healthz" => return text(StatusCode::OK, "ok\n"),
             "/readyz" => return self.readiness().await,
@@ -117,7 +121,8 @@ impl Admin {
                     client.take_seat(session.owner()).await;
                     // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped, so the work ends with the
                     // request.
-                    let (this, mut task) = (Arc::clone(self), JoinSet::new());
+                    let this = Arc::clone(self);
+                    let mut task = JoinSet::new();
                     let user_turns = session.owner().map(|user| self.broker.turns.get(user, Turns::default));
                     let responding = async move { this.respond(route, &session).await };
                     task.spawn_on(turns::scope(user_turns, responding), &self.request_runtime);
@@ -126,6 +131,7 @@ impl Admin {
                 }
             }
         };
+
         response.await.unwrap_or_else(|Failure(status, reason)| {
             let reply = text(status, reason + "\n");
             if status == StatusCode::UNAUTHORIZED {
@@ -161,6 +167,7 @@ impl Admin {
             allowed.map_err(|denial| Failure(StatusCode::FORBIDDEN, denial.text.to_string()))
         };
         require(Operation::Describe, Resource::Cluster)?;
+
         let route = Route::parse(request.uri())?;
         if !client.is_tls && self.needs_own_name(&route) && !names_this_machine(request) {
             if matches!(route, Route::Metrics) {
@@ -172,6 +179,7 @@ impl Admin {
                           proxy send `Host: localhost`";
             return Err(Failure(StatusCode::FORBIDDEN, reason.to_owned()));
         }
+
         // Do not add a wildcard arm: a new route must not compile until it names its check.
         match &route {
             Route::Topic { topic, .. } => require(Operation::Describe, topic_of(topic))?,

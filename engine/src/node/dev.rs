@@ -49,7 +49,8 @@ impl TemporaryData {
         let lock = tempfile::NamedTempFile::new_in(&dir)?;
         lock.as_file().lock()?;
         let lock = lock.persist(dir.path().join(LOCK))?;
-        let (parent, owner) = (parent.to_owned(), lock.metadata()?.uid());
+        let parent = parent.to_owned();
+        let owner = lock.metadata()?.uid();
         let cleaner = thread::Builder::new().spawn(move || remove_abandoned(&parent, owner))?;
         Ok(TemporaryData { dir: dir.keep(), _lock: lock, cleaner: Some(cleaner) })
     }

@@ -52,6 +52,7 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
     fd_limit::raise_limit();
     let handlers = signal(SignalKind::terminate()).and_then(|term| Ok((term, signal(SignalKind::interrupt())?)));
     let (mut term, mut interrupt) = handlers.map_err(|_| NodeError::Aborted)?;
+
     let mut ended = None;
     loop {
         let node = tokio::select! {
@@ -60,6 +61,7 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
             _ = term.recv() => return Ok(()),
             _ = interrupt.recv() => return Ok(()),
         };
+
         if config.dev {
             dev::announce(&node);
         }
@@ -68,6 +70,7 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
         {
             tracing::warn!(%error, "failed to print that the node is ready");
         }
+
         let began = Instant::now();
         let failure = tokio::select! {
             _ = term.recv() => None,
@@ -78,6 +81,7 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
             () = node.supervisor.panicked() => return Err(NodeError::Panicked),
             never = systemd::report(&node.broker) => match never {},
         };
+
         let restarts =
             matches!(failure, Some(MetadataError::Raft(_))) && began.elapsed() >= RESTART_MIN_UPTIME && !config.dev;
         if !restarts {
@@ -89,6 +93,7 @@ async fn run_until_signal(config: Config) -> Result<(), NodeError> {
             node.stop().await;
             tracing::info!("stopped");
         }
+
         match failure {
             None => return Ok(()),
             Some(error) if restarts => {

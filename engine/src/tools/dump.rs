@@ -64,6 +64,7 @@ fn dump_file(printer: &mut Printer<impl Write>, path: &Path, with_records: bool)
     let state = dir.as_deref().map(read_state).unwrap_or_default();
     let file = store.as_ref().map_or_else(|| SegmentFile::open(path), |store| store.open_segment(path));
     let file = file.map_err(|error| cannot_read(path, &error))?;
+
     let segment = locate(&state, file.uid);
     let base_offset = segment.map(|(_, segment)| segment.base_offset.0);
     let fields = [
@@ -73,7 +74,9 @@ fn dump_file(printer: &mut Printer<impl Write>, path: &Path, with_records: bool)
         ("sealed_records", json!(file.footer.map(|footer| footer.count))),
     ];
     printer.line("segment", fields)?;
-    let (mut decoder, mut findings) = (Decoder::new(DecoderLimits::MAX), Vec::new());
+
+    let mut decoder = Decoder::new(DecoderLimits::MAX);
+    let mut findings = Vec::new();
     let scan = file.scan(|position, header, bytes| {
         // A Kafka record batch contains its offset, so it needs no metadata.
         let first = kafka::Header::read(bytes).filter(|_| header.form == RecordFormat::Kafka);
@@ -89,6 +92,7 @@ fn dump_file(printer: &mut Printer<impl Write>, path: &Path, with_records: bool)
         }
         Ok(())
     })?;
+
     findings.extend(scan.findings);
     let outcome = Outcome::of(findings.iter().any(|finding| finding.is_damage));
     findings.into_iter().try_for_each(|finding| printer.problem(&Problem::new(finding, segment)))?;
@@ -175,7 +179,9 @@ impl<W: Write> Printer<W> {
             }
             return Ok(Ok(()));
         }
-        let (mut base, mut decoded) = (0, Ok(()));
+
+        let mut base = 0;
+        let mut decoded = Ok(());
         for (inner, batch) in kafka::batches(bytes) {
             let mut reader = RecordReader::new(&inner, batch, decoder);
             // A marker has a line of its own.

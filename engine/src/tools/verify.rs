@@ -27,6 +27,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, json: bool) -> Result<Outcom
         findings.push(Finding::damage(&dir.join("metadata/log"), format!("the file is older than segment {uid}")));
     }
     let mut problems: Vec<Problem> = findings.into_iter().map(|finding| Problem::new(finding, None)).collect();
+
     let mut scans = HashMap::new();
     for uid in uids {
         let path = store.segment_path(uid);
@@ -43,15 +44,19 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, json: bool) -> Result<Outcom
         problems.extend(scan.findings.iter().map(|finding| Problem::new(unless_given_up(finding, segment), segment)));
         scans.insert(uid, scan);
     }
+
     if let Some((metadata, record)) = metadata.as_ref().zip(record) {
         let local = Replica { node_id: metadata.node_id(), disk_id: record.disk_id };
         problems.extend(short_replicas(&store, &metadata.state, &local, &scans));
     }
 
     let total = |field: fn(&SegmentScan) -> u64| scans.values().map(field).sum::<u64>();
-    let (batches, records, bytes) =
-        (total(|it| it.batches), total(|it| it.records.saturating_sub(it.placeholders)), total(|it| it.bytes));
-    let (segments, damaged) = (scans.len(), problems.iter().filter(|problem| problem.is_damage()).count());
+    let batches = total(|it| it.batches);
+    let records = total(|it| it.records.saturating_sub(it.placeholders));
+    let bytes = total(|it| it.bytes);
+    let segments = scans.len();
+    let damaged = problems.iter().filter(|problem| problem.is_damage()).count();
+
     if json {
         let report = json!({
             "ok": damaged == 0,
@@ -133,12 +138,14 @@ fn short_replicas(
                 _ if store.has_lost_page_cache() => 0,
                 _ => minimum_lengths.get(&uid).copied().unwrap_or(0),
             };
+
             let scan = scans.get(&uid);
             let held = scan.map_or(0, |scan| scan.records);
             let is_reported = |finding: &Finding| finding.records.as_ref().is_some_and(|records| records.end >= count);
             if held >= count || scan.is_some_and(|scan| scan.findings.iter().any(is_reported)) {
                 continue;
             }
+
             let is_damage = !segment.incomplete.contains(&local.node_id);
             let problem = match (is_damage, scan) {
                 (false, _) => "the replica has not been repaired yet",

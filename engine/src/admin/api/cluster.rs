@@ -57,8 +57,9 @@ impl StatusRow {
             fully_replicated,
             ..
         } = partitions::row(&snapshot.replicas, state, info);
-        let (last, config, is_known) =
-            (info.last(), &state.topic_of(info).config, snapshot.replicas.ends.get(info).is_known);
+        let last = info.last();
+        let config = &state.topic_of(info).config;
+        let is_known = snapshot.replicas.ends.get(info).is_known;
         StatusRow {
             topic: name,
             leader: last.leader,
@@ -100,9 +101,11 @@ impl Api {
 
     fn describe_cluster(&self, session: &Session, snapshot: &Snapshot) -> Value {
         let context = &self.broker.context;
-        let (raft, not_ready) = (context.metadata.raft_metrics(), not_ready(&self.broker));
+        let raft = context.metadata.raft_metrics();
+        let not_ready = not_ready(&self.broker);
         let (known, leaving) = context.metadata.view(|state| (state.nodes.clone(), state.leaving.clone()));
         let Verdict { problems, .. } = Verdict::of(snapshot.report.clone(), session);
+
         let node = |(id, info): (&NodeId, &NodeInfo)| {
             let mut row = node_row(snapshot, *id, info);
             row["raft_role"] = role(&raft, *id).into();
@@ -113,6 +116,7 @@ impl Api {
                 self.broker.log.balance_progress().disks.get(id).map_or(0, |disk| disk.incoming_bytes).into();
             row
         };
+
         let health = Health::of(&problems);
         let (notes, problems): (Vec<_>, Vec<_>) = problems.iter().partition(|it| it.severity == Severity::Note);
         let visible = || snapshot.topics.iter().filter(|(name, _)| is_listed(session, name)).map(|(_, topic)| topic);

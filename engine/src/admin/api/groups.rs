@@ -73,18 +73,21 @@ impl Api {
             let reason = if all.is_complete { "it may have been deleted" } else { "not all coordinators responded" };
             return Err(Failure::not_found(format!("no group `{name}` was found; {reason}")));
         };
+
         // Limit how many group pages are built at once. The members are fetched for each request, and their assignments
         // can take tens of megabytes.
         let _permit = self.reads.acquire().await;
         if group.kind() == GroupKind::Share {
             return self.share_group(session, group, &all.ends, page).await;
         }
+
         let responses = self.status.ask(group.coordinator, Request::Members { group: name.to_owned() }).await;
         let mut members =
             if let Some((_, Response::Members(members))) = responses.into_iter().next() { members } else { vec![] };
         for member in &mut members {
             member.assignment.retain(|(topic, _)| shows_topic(session, topic));
         }
+
         let mut partitions = exec::block_in_place(|| self.progress(group, &members));
         partitions.retain(|((topic, _), _)| shows_topic(session, topic));
         let mut row = group_row(group, session);
@@ -132,7 +135,8 @@ fn visible_rows<'a>(group: &'a Group, session: &'a Session) -> impl Iterator<Ite
 
 /// Describes a group in the list, and at the top of its page.
 pub(super) fn group_row(group: &Group, session: &Session) -> Value {
-    let (summary, rows) = (&group.summary, visible_rows(group, session));
+    let summary = &group.summary;
+    let rows = visible_rows(group, session);
     json!({
         "name": summary.name,
         "is_cursor": group.coordinator.is_none(),

@@ -60,7 +60,8 @@ fn p99_seconds<'a>(histograms: impl Iterator<Item = &'a [u64]>) -> Option<f64> {
         if rank <= *count {
             return Some(lower + (upper - lower) * rank / count);
         }
-        (rank, lower) = (rank - count, upper);
+        rank -= count;
+        lower = upper;
     }
     Some(lower)
 }

@@ -39,10 +39,12 @@ impl Api {
         ends: &Ends,
         page: usize,
     ) -> Result<Value, Failure> {
-        let (name, mut row) = (&listed.summary.name, group_row(listed, session));
+        let name = &listed.summary.name;
+        let mut row = group_row(listed, session);
         let group = Box::pin(self.broker.report_share_group(session, name)).await;
         let group = group.map_err(|error| Failure(StatusCode::SERVICE_UNAVAILABLE, error.text.to_string()))?;
         let group = group.ok_or_else(|| Failure::not_found(format!("the group `{name}` has been deleted")))?;
+
         row["partition_list"] = page_of(&group.partitions, page, |it| {
             let index = it.partition as u32;
             let end = |state: &State| Some(Exact(ends.get(state.partition(&it.topic, index)?).high_watermark));
@@ -56,6 +58,7 @@ impl Api {
                 unfinished: it.unfinished,
             }
         });
+
         let locks = group.partitions.iter().flat_map(|it| it.locks.iter().map(move |lock| (it, lock)));
         row["locks"] = locks.clone().count().into();
         let locks = locks.take(LOCKS_MAX).map(|(it, lock)| {
@@ -70,11 +73,13 @@ impl Api {
             })
         });
         row["lock_list"] = locks.collect();
+
         // Overwrite these fields with current values. The row comes from a cache, and might not match the tables.
         row["lag"] = group.partitions.iter().filter_map(|it| it.lag).sum::<u64>().into();
         row["members"] = group.members.len().into();
         row["state"] = group.state.into();
         row["settings"] = json!(group.settings);
+
         let members = group.members.into_iter().take(MEMBERS_MAX).map(|member| {
             json!({
                 "id": clip(member.id),

@@ -48,16 +48,19 @@ impl Api {
         page: usize,
         unhealthy: bool,
     ) -> Result<Value, Failure> {
-        let (snapshot, metadata) = (self.snapshot().await, &self.broker.context.metadata);
+        let snapshot = self.snapshot().await;
+        let metadata = &self.broker.context.metadata;
         let config = self.config_of(name)?;
         // The topic may have been created since the snapshot was taken.
         let new = TopicTotals { partitions: config.partitions as usize, ..TopicTotals::default() };
         let totals = snapshot.topics.get(name).unwrap_or(&new);
         let indices = if unhealthy { totals.unhealthy.clone() } else { (0..config.partitions).collect() };
+
         let mut topic = metadata.view(|state| topic_row(state, name, totals));
         topic["partition_list"] = page_of(&indices, page, |index| {
             metadata.view(|state| state.partition(name, *index).map(|info| PartitionView::new(&snapshot, state, info)))
         });
+
         let setting = |entry: settings::Entry| {
             let settings::Value { name, text, source } = entry.value;
             json!({ "name": name, "value": text, "is_set": source == Source::Topic, "help": entry.documentation })
@@ -153,6 +156,7 @@ impl PartitionView {
     fn new(snapshot: &Snapshot, state: &State, info: &PartitionInfo) -> Self {
         let row = partitions::row(&snapshot.replicas, state, info);
         let wanted = state.target_replicas(&state.topic_of(info).config);
+
         let describe = |segment: &SegmentInfo| {
             let is_lagging = |node| !segment.is_sealed() && snapshot.replicas.states.lags(state, info, node);
             let replicas = segment.replicas.iter().map(|replica| {
@@ -177,6 +181,7 @@ impl PartitionView {
                 replicas,
             }
         };
+
         let earlier = info.segments.len().saturating_sub(SEGMENTS_MAX);
         let gaps = row.possible_loss.iter().rev().take(GAPS_MAX);
         PartitionView {

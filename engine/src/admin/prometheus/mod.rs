@@ -114,13 +114,17 @@ impl Scrape {
 /// Returns the body of `/metrics`, or `None` if the task that renders it fails.
 pub(super) async fn scrape(status: &Arc<Status>, session: &Session) -> Option<String> {
     let (cluster, lags) = tokio::join!(status.scraped(), status.own_consumer_lags(session, Ages::Wanted));
-    let (status, session) = (Arc::clone(status), session.clone());
+    let status = Arc::clone(status);
+    let session = session.clone();
     // Rendering is slow with thousands of groups and partitions.
     exec::spawn_blocking(move || render(&status, &session, &cluster, lags)).await.ok()
 }
 
 fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<GroupRow>) -> String {
-    let (mut out, broker, status) = (Scrape::default(), &**status.broker(), status.metrics(lags));
+    let mut out = Scrape::default();
+    let broker = &**status.broker();
+    let status = status.metrics(lags);
+
     problem_counts(&mut out, &cluster.report);
     node(&mut out, &status.broker);
     requests(&mut out, &broker.counters);
@@ -142,6 +146,7 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
     balance(&mut out, node_of(status.raft.id), &status.broker.balance);
     memory(&mut out, &status.broker);
     process::add(&mut out);
+
     let mut text = String::new();
     // Writing to a `String` cannot fail.
     let _ = encode(&mut text, &out.0);
@@ -183,7 +188,8 @@ fn node(out: &mut Scrape, broker: &BrokerMetrics) {
 }
 
 fn requests(out: &mut Scrape, counters: &Counters) {
-    let (mut answered, mut errors) = (Vec::new(), Vec::new());
+    let mut answered = Vec::new();
+    let mut errors = Vec::new();
     for (protocol, counters) in counters.protocols() {
         for (api, counters) in counters.apis.used() {
             let labels = vec![("protocol", protocol.to_owned()), ("api", api.to_owned())];
@@ -193,9 +199,11 @@ fn requests(out: &mut Scrape, counters: &Counters) {
             answered.push((labels, counters.requests.load(Ordering::Relaxed)));
         }
     }
+
     let counter = |(labels, count)| (labels, ConstCounter::new(count));
     out.series("walrus_requests_total", "Client requests answered", answered.into_iter().map(counter));
     out.series("walrus_request_errors_total", "Replies that contained an error code", errors.into_iter().map(counter));
+
     let mut by_protocol = |name, help, histogram: fn(&ProtocolCounters) -> &Histogram| {
         let row = |(name, counters): (&str, _)| (vec![("protocol", name.to_owned())], histogram(counters));
         out.histograms(name, help, counters.protocols().map(row));
@@ -277,7 +285,8 @@ fn topics(out: &mut Scrape, log: &Log, session: &Session) {
 
 /// Adds the transactions that this node coordinates, and those in the partitions that it leads.
 fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
-    let (counters, now) = (coordinators.counters(), coordinators.statistics());
+    let counters = coordinators.counters();
+    let now = coordinators.statistics();
     let outcomes =
         [("committed", &counters.committed), ("aborted", &counters.aborted), ("timed_out", &counters.timed_out)];
     let rows = outcomes.into_iter().map(|(outcome, count)| {
@@ -291,6 +300,7 @@ fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
         "Time from deciding a transaction until its markers are committed",
         [(Labels::new(), &counters.completion)],
     );
+
     out.gauge("walrus_transactional_ids", "Transactional ids that this node coordinates", now.ids);
     out.gauge("walrus_transaction_state_bytes", "Memory for transactional ids", now.bytes);
     out.gauge(
@@ -298,6 +308,7 @@ fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
         "Transaction coordinators that have lost records",
         coordinators.damaged(),
     );
+
     let Unstable { records, stalled_for, .. } = unstable(log);
     out.gauge("walrus_unstable_records", "Records past the last stable offset of the partitions led here", records);
     out.gauge(
@@ -354,7 +365,9 @@ fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
         "Replicas of open segments that this node cannot read",
         broker.unreadable_replicas,
     );
-    let (health, kind) = (log.store().health(), |kind: &str| vec![("kind", kind.to_owned())]);
+
+    let health = log.store().health();
+    let kind = |kind: &str| vec![("kind", kind.to_owned())];
     let fsyncs = [(kind("write"), &health.synced_writes), (kind("background"), &health.background_fsyncs)];
     out.histograms("walrus_fsync_duration_seconds", "Time to make records durable", fsyncs);
     out.histograms(

@@ -21,6 +21,7 @@ pub(super) fn add(out: &mut Scrape, tiering: &TieringMetrics) {
         "Uploads and sweeps that ended with an error",
         tiering.offload_failures,
     );
+
     out.gauge(
         "walrus_remote_bytes",
         "Segments in the bucket, of the partitions that this node leads",
@@ -36,6 +37,7 @@ pub(super) fn add(out: &mut Scrape, tiering: &TieringMetrics) {
         "1 if a copy of this cluster uses the same bucket",
         u64::from(tiering.has_conflict),
     );
+
     out.counter("walrus_remote_uploaded_bytes_total", "Segments that this node uploaded", tiering.uploaded_bytes);
     out.counter(
         "walrus_remote_downloaded_bytes_total",

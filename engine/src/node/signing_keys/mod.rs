@@ -81,6 +81,7 @@ async fn refresh((broker, index, state): (Arc<Broker>, usize, Arc<Mutex<IssuerSt
     let settings = &broker.context.config.oauth_issuers[index];
     let name = settings.name.as_str();
     let path = broker.context.config.data_dir.join(format!("oauth-{name}.json"));
+
     let mut state = state.lock().await;
     if !std::mem::replace(&mut state.has_started, true) {
         state.saved = load(&path).await.filter(|saved| saved.origin == origin(settings));
@@ -90,11 +91,13 @@ async fn refresh((broker, index, state): (Arc<Broker>, usize, Arc<Mutex<IssuerSt
             issuer.install(keys, saved.fetched_at_ms, None);
         }
     }
+
     if let Some(refreshed_at) = state.refreshed_at.take() {
         sleep_until(refreshed_at + FETCH_PAUSE).await;
         // Fetch again when a token names an unknown key, or at the latest after the refresh interval.
         let _ = timeout(REFRESH_INTERVAL, issuer.key_missed()).await;
     }
+
     let requested_at = Instant::now();
     let fetched = fetch::keys(settings).await;
     let (keys, document) = fetched.map_err(|error| format!("{name}: {error}; the known keys stay in use"))?;
@@ -104,6 +107,7 @@ async fn refresh((broker, index, state): (Arc<Broker>, usize, Arc<Mutex<IssuerSt
         tracing::info!(issuer = name, ?keys, "fetched an issuer's keys");
     }
     issuer.install(keys, fetched_at_ms, Some(requested_at));
+
     // Save only if the keys have changed or the saved copy is old. Unauthenticated clients can trigger fetches, and
     // must not be able to cause an fsync with each one.
     if same.is_none_or(|saved| Duration::from_millis(fetched_at_ms.abs_diff(saved.fetched_at_ms)) >= REFRESH_INTERVAL) {
@@ -113,6 +117,7 @@ async fn refresh((broker, index, state): (Arc<Broker>, usize, Arc<Mutex<IssuerSt
         broker.context.jobs.submit(JobKind::SigningKeys, Subject::IssuerFile(index), (path, json), save);
         state.saved = Some(saved);
     }
+
     state.refreshed_at = Some(Instant::now());
     Ok(Outcome::Done)
 }

@@ -102,7 +102,8 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
     let record = store.record()?;
     let mut metadata = read_metadata(dir)?;
     metadata.check(record.stamp, record.member.as_ref())?;
-    let (node_id, cluster_id) = (metadata.node_id(), metadata.cluster_id());
+    let node_id = metadata.node_id();
+    let cluster_id = metadata.cluster_id();
     let others = metadata.other_members();
     if others.is_empty() && metadata.state.nodes.contains_key(&node_id) {
         return Err(rejected(&format!("node {node_id} is already the only member of its cluster; start it as usual")));
@@ -130,10 +131,12 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
         left_in_bucket,
     };
     report.partitions.sort_cold_by(|a, b| a.partition.cmp(&b.partition));
+
     if !options.json {
         report.print(out)?;
         out.flush()?;
     }
+
     if !options.dry_run {
         if !options.yes {
             if options.json {
@@ -144,6 +147,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
         orphans.iter().try_for_each(|uid| store.keep_orphan(*uid))?;
         report.new_cluster_id = Some(metadata.write_new_cluster()?);
     }
+
     match &report.new_cluster_id {
         _ if options.json => writeln!(out, "{}", serde_json::to_value(&report).map_err(io::Error::from)?)?,
         Some(id) => writeln!(out, "Formed cluster {id}. Start this node, then the others with empty directories.")?,

@@ -95,6 +95,7 @@ impl Api {
             Start::Offset(offset) => self.select(&snapshot, topic, range.clone(), *offset),
             Start::Newest | Start::Time(_) => self.select(&snapshot, topic, range.clone(), Offset(u64::MAX)),
         };
+
         let is_tail = matches!(start, Start::Tail(_));
         let source = |&(index, from): &(u32, Offset)| {
             let mut source = self.source(&snapshot, topic, index, from)?;
@@ -106,11 +107,13 @@ impl Api {
             Some(source)
         };
         let mut sources: Vec<Source> = positions.iter().filter_map(source).collect();
+
         let mut page = if is_tail {
             self.tail(session, &mut sources).await
         } else {
             self.page(session, &mut sources, start).await
         };
+
         let error = |source: &Source| match &source.error {
             Some(error) => Some(json!([source.index, *error.text])),
             None if source.has_leader => None,
@@ -152,7 +155,8 @@ impl Api {
 
     /// Chooses the partitions to browse. If there are too many, those that have records come first.
     fn select(&self, snapshot: &Snapshot, topic: &str, range: Range<u32>, from: Offset) -> Positions {
-        let (indices, mut ranked): (Vec<u32>, Vec<(bool, u32)>) = (range.collect(), Vec::new());
+        let indices: Vec<u32> = range.collect();
+        let mut ranked: Vec<(bool, u32)> = Vec::new();
         for chunk in indices.chunks(LOCKED_PARTITIONS_MAX) {
             self.broker.context.metadata.view(|state| {
                 let found = chunk.iter().filter_map(|index| state.partition(topic, *index));
@@ -179,10 +183,21 @@ impl Api {
             let record_bytes = snapshot.record_bytes(info).max(average).max(1);
             Some((info.id, stored, info.lost.clone(), record_bytes, snapshot.is_reachable(info.last().leader)))
         })?;
+
         let partition = log.partitions().by_id(id)?;
         let from = from.clamp(stored.start, stored.end);
-        let (messages, error) = (VecDeque::new(), None);
-        Some(Source { index, partition, stored, gaps, has_leader, record_bytes, from, to: from, messages, error })
+        Some(Source {
+            index,
+            partition,
+            stored,
+            gaps,
+            has_leader,
+            record_bytes,
+            from,
+            to: from,
+            messages: VecDeque::new(),
+            error: None,
+        })
     }
 
     async fn page(&self, session: &Session, sources: &mut Vec<Source>, start: &Start) -> Value {
@@ -216,12 +231,17 @@ impl Api {
         let active = sources.iter().take(TAIL_PARTITIONS_MAX).filter(|source| source.from < source.stored.end).count();
         let waiting = sources.split_off(active);
         for source in sources.iter_mut() {
-            (source.stored.start, source.from, source.to) = (source.from, source.stored.end, source.stored.end);
+            source.stored.start = source.from;
+            source.from = source.stored.end;
+            source.to = source.stored.end;
         }
-        let (records_max, bytes) = (PAGE_ROWS as u64, TAIL_BYTES / active.max(1) as u64);
+
+        let records_max = PAGE_ROWS as u64;
+        let bytes = TAIL_BYTES / active.max(1) as u64;
         self.read_all(session, sources, Plan { is_backward: true, time_ms: None, records_max, bytes, limits: PREVIEW })
             .await;
         let rows = merge(sources, true);
+
         // Count the records that were left out: the offsets before the range that was read, without gaps, plus the
         // messages that did not fit on the page. Within that range, count messages rather than offsets, which would
         // include transaction markers.
@@ -236,11 +256,13 @@ impl Api {
 
     async fn read_all(&self, session: &Session, sources: &mut Vec<Source>, plan: Plan) {
         let _turn = turns::take(Queue::Pages).await;
-        let (deadline, mut reads) = (Instant::now() + TIMEOUT, JoinSet::new());
+        let deadline = Instant::now() + TIMEOUT;
+        let mut reads = JoinSet::new();
         let decoding = Decoding::new(self.registry.clone(), session);
         for mut source in sources.drain(..) {
             let decoding = decoding.clone();
-            let (broker, permits) = (Arc::clone(&self.broker), Arc::clone(&self.reads));
+            let broker = Arc::clone(&self.broker);
+            let permits = Arc::clone(&self.reads);
             reads.spawn(async move {
                 let read = async {
                     let _permit = permits.acquire().await;
@@ -268,7 +290,8 @@ impl Source {
         } else {
             let range = self.from..self.stored.end;
             let (messages, next) = read::read(broker, &self.partition, range, count, &mut viewer).await?;
-            (self.messages, self.to) = (messages.into(), next);
+            self.messages = messages.into();
+            self.to = next;
         }
         Ok(())
     }
@@ -281,12 +304,14 @@ impl Source {
         count: u64,
         viewer: &mut Viewer,
     ) -> Result<(), BrokerError> {
-        let (mut width, mut may_grow) = (count, true);
+        let mut width = count;
+        let mut may_grow = true;
         while (self.messages.len() as u64) < count && self.to > self.stored.start {
             let start = step_back(self.to, width, &self.gaps).max(self.stored.start);
             let (messages, next) = read::read(broker, &self.partition, start..self.to, count, viewer).await?;
             if width > count && messages.len() as u64 == count && next < self.to {
-                (width, may_grow) = (count.max(width / 2), false);
+                width = count.max(width / 2);
+                may_grow = false;
                 continue;
             }
             self.messages.extend(messages.into_iter().rev());
@@ -308,7 +333,8 @@ fn step_back(mut end: Offset, mut count: u64, gaps: &[Loss]) -> Offset {
     for gap in gaps.iter().rev() {
         let between = end.since(gap.next);
         if gap.from < end && between < count {
-            (end, count) = (gap.from, count - between);
+            end = gap.from;
+            count -= between;
         }
     }
     Offset(end.0.saturating_sub(count))

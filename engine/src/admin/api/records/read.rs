@@ -226,6 +226,7 @@ pub(super) async fn scan(
         // Drop the records before waiting for a decoder or for the registry, so that a waiting request holds no memory
         // for them. They are read again afterwards.
         drop(read);
+
         if permit.needs_upgrade() {
             broker.log.decoders().upgrade(&mut permit).await;
             continue;
@@ -254,12 +255,15 @@ fn decode(
     missing: &mut Option<Missing>,
 ) -> (Vec<Message>, Offset) {
     let deadline = viewer.decoding.has_registry().then(|| Instant::now() + READ_DECODING_TIME);
-    let (mut messages, mut next) = (Vec::new(), range.start);
+    let mut messages = Vec::new();
+    let mut next = range.start;
     let bytes_max = viewer.scanned_bytes() + DECODED_BYTES_MAX;
+
     for (header, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
         if viewer.scanned_bytes() >= bytes_max && next > range.start {
             return (messages, next);
         }
+
         let base = Offset(header.base_offset as u64);
         let mut records = RecordReader::new(&header, batch, decoder);
         // A marker has no record to show.
@@ -269,6 +273,7 @@ fn decode(
             if next >= range.end || messages.len() as u64 == count || is_late {
                 return (messages, next);
             }
+
             let (offset, record) = match records.next_clipped(&mut viewer.scanner, range.start.since(base)) {
                 Ok(Some((delta, record))) => (base + delta.min(header.span().saturating_sub(1)), record),
                 Ok(None) => break,
@@ -278,6 +283,7 @@ fn decode(
                     (base.max(next), Some(record))
                 }
             };
+
             match record.filter(|_| (next..range.end).contains(&offset)) {
                 Some(record) if is_readable => match viewer.view(topic, offset, record) {
                     Ok(message) => messages.extend(message),

@@ -42,12 +42,14 @@ impl Api {
         let snapshot = self.snapshot().await;
         let _turn = turns::take(Queue::Searches).await;
         let _searching = self.searching.lock().await;
+
         let filter = Filter::new(search.key.as_deref().map(str::as_bytes), search.text.as_deref().map(str::as_bytes));
         let cursor = search.cursor.clone().unwrap_or(Cursor::start_of(range.start));
         let end = range.end.min(cursor.partition.saturating_add(BROWSED_PARTITIONS_MAX as u32));
         let viewer = Viewer::for_search(Decoding::new(self.registry.clone(), session), filter);
         let mut step = Step { search, viewer, cursor, rows: Vec::new() };
         let mut errors = Vec::new();
+
         let started = Instant::now();
         while step.cursor.partition < end {
             let index = step.cursor.partition;
@@ -66,11 +68,13 @@ impl Api {
                 errors.push(json!([index, problem]));
                 step.cursor = Cursor::start_of(index + 1);
             }
+
             let is_full = step.rows.len() >= PAGE_ROWS || step.viewer.scanned_bytes() >= DECODED_BYTES_MAX;
             if is_full || started.elapsed() >= STEP_TIME {
                 break;
             }
         }
+
         Ok(json!({
             "rows": step.rows,
             "errors": errors,
