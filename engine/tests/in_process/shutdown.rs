@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::time::{Instant, timeout};
 use walrus_broker::forward::ForwardError;
 use walrus_broker::forward::messages::BrokerRequest;
-use walrus_broker::{BrokerResponse, Origin, RequestContext};
+use walrus_broker::{BrokerResponse, Origin, RequestOptions};
 use walrus_common::platform::Platform;
 use walrus_common::types::{NodeId, TopicSettings};
 use walrus_config::Config;
@@ -67,9 +67,9 @@ fn a_read_that_waits_for_a_leader_can_be_retried() {
     let node = Running::start(1, dir.path(), &[]);
     node.client().register("t", TopicSettings::default()).expect("is registered");
     node.log().partitions().get("t").expect("exists").set_append_state(AppendState::RollingOver);
-    let context = RequestContext { origin: Origin::Node, reply_bytes_max: 1, leader_deadline: None, zero_copy: false };
+    let options = RequestOptions { origin: Origin::Node, reply_bytes_max: 1, leader_deadline: None, zero_copy: false };
     node.runtime.block_on(async {
-        let mut read = pin!(node.broker().handle(BrokerRequest::Next { topic: "t", group: "g" }, context));
+        let mut read = pin!(node.broker().handle(BrokerRequest::Next { topic: "t", group: "g" }, options));
         assert!(timeout(WATCH, &mut read).await.is_err(), "the read must wait");
         node.context().shutdown.stop();
         assert!(matches!(read.await, Ok(BrokerResponse::NotLeader)));

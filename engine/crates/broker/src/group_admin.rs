@@ -13,21 +13,21 @@ use walrus_partitions::partition::Partition;
 use walrus_partitions::read::time_search::Search;
 
 use super::forward::messages::BrokerRequest;
-use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestContext};
+use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestOptions};
 
 impl Broker {
     /// Handles `GROUPS`: returns the offset and lag of each group that reads the topic, with one row per partition.
     pub(crate) async fn groups_of(
         self: &Arc<Self>,
         name: &str,
-        context: RequestContext,
+        options: RequestOptions,
     ) -> Result<Vec<GroupStatus>, BrokerError> {
         let count = self.all_partitions(name).await?;
         let names: Vec<String> = match count {
             Some(count) => (0..count).map(|number| format!("{name}/{number}")).collect(),
             None => vec![name.to_owned()],
         };
-        let consumers = self.positions(None, context).await?;
+        let consumers = self.positions(None, options).await?;
         let mut partitions = Vec::new();
         for name in &names {
             partitions.push(self.log.partition(name).await?);
@@ -81,10 +81,10 @@ impl Broker {
         name: &str,
         group: &str,
         to: SeekTo,
-        context: RequestContext,
+        options: RequestOptions,
     ) -> Result<bool, BrokerError> {
         let Ok(internal) = self.groups.partition_of(group) else { return Ok(false) };
-        let known = self.positions(Some(group), context).await?;
+        let known = self.positions(Some(group), options).await?;
         let partition = self.log.partition(name).await?;
         let topic = split_partition(name).0;
         let reads = |id| self.log.partitions().by_id(id).is_some_and(|read| split_partition(&read.name).0 == topic);
@@ -104,7 +104,7 @@ impl Broker {
         }
 
         let set = BrokerRequest::SetPosition { topic: &internal.name, group, partition_id: partition.id, offset };
-        self.handle(set, context).await.map(|_| true)
+        self.handle(set, options).await.map(|_| true)
     }
 
     /// Returns the offset of the first record at or after `time_ms`, reading from other nodes if necessary.
@@ -127,7 +127,7 @@ impl Broker {
     async fn positions(
         self: &Arc<Self>,
         group: Option<&str>,
-        context: RequestContext,
+        options: RequestOptions,
     ) -> Result<Vec<Positions>, BrokerError> {
         let internal = match group {
             Some(group) => self.groups.partition_of(group).into_iter().collect(),
@@ -136,7 +136,7 @@ impl Broker {
         let mut all = Vec::new();
         for partition in internal {
             if let BrokerResponse::Json(json) =
-                self.handle(BrokerRequest::Positions { topic: &partition.name, group }, context).await?
+                self.handle(BrokerRequest::Positions { topic: &partition.name, group }, options).await?
             {
                 all.append(&mut serde_json::from_slice(&json).unwrap_or_default());
             }

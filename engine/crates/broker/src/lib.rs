@@ -47,7 +47,7 @@ use tokio::time::Instant;
 use walrus_common::platform::fd_limit;
 use walrus_common::types::{NodeId, Offset, split_partition};
 use walrus_context::Context;
-use walrus_context::access::quotas::Buckets;
+use walrus_context::access::quotas::QuotaUsage;
 use walrus_context::budget::turns::Turns;
 use walrus_context::budget::{Budget, WeakTable};
 use walrus_context::error::{BrokerError, ErrorKind};
@@ -104,7 +104,7 @@ pub struct Broker {
     /// The semaphores that limit how much expensive work, such as reads and decompression, each user runs at a time.
     pub turns: WeakTable<Turns>,
     /// What each user has used of its quotas.
-    pub buckets: Buckets,
+    pub quota_usage: QuotaUsage,
     pub counters: Counters,
     /// True once the partitions have caught up with the metadata after start-up.
     initialized: AtomicBool,
@@ -125,7 +125,7 @@ pub enum Origin {
 
 /// The sender of a request and its limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RequestContext {
+pub struct RequestOptions {
     pub origin: Origin,
     /// Maximum bytes of records in the response. The client's connection has reserved this much memory.
     pub reply_bytes_max: usize,
@@ -155,7 +155,7 @@ pub enum BrokerResponse {
     Records(Records),
     /// This node does not lead the partition. Returned only to other nodes.
     NotLeader,
-    /// The response would exceed [`RequestContext::reply_bytes_max`]. The request had no effect.
+    /// The response would exceed [`RequestOptions::reply_bytes_max`]. The request had no effect.
     TooLarge {
         /// The size that the response needs.
         bytes: usize,
@@ -197,7 +197,7 @@ impl Broker {
             connections: Arc::new(Budget::new(connections_max)),
             memory: ConnectionMemory::new(&context.config),
             turns: WeakTable::default(),
-            buckets: Buckets::default(),
+            quota_usage: QuotaUsage::default(),
             counters: Counters::default(),
             initialized: AtomicBool::new(false),
             write_turn: AtomicUsize::new(0),
@@ -220,31 +220,31 @@ impl Broker {
     pub async fn handle(
         self: &Arc<Self>,
         request: BrokerRequest<'_>,
-        context: RequestContext,
+        options: RequestOptions,
     ) -> Result<BrokerResponse, BrokerError> {
-        self.handle_with_report(request, context, &mut FetchReport::default()).await
+        self.handle_with_report(request, options, &mut FetchReport::default()).await
     }
 
     /// Like [`Broker::handle`], and fills in `report` if the request is a fetch.
     pub async fn handle_with_report(
         self: &Arc<Self>,
         request: BrokerRequest<'_>,
-        context: RequestContext,
+        options: RequestOptions,
         report: &mut FetchReport,
     ) -> Result<BrokerResponse, BrokerError> {
-        let is_client = context.origin == Origin::Client;
+        let is_client = options.origin == Origin::Client;
         let is_topic_wide = is_client
             && matches!(
                 request,
                 BrokerRequest::Next { .. } | BrokerRequest::Seek { .. } | BrokerRequest::DeleteGroup { .. }
             );
         if is_topic_wide && let Some(partitions) = self.all_partitions(request.topic()).await? {
-            return self.handle_on_all_partitions(request, partitions, context).await;
+            return self.handle_on_all_partitions(request, partitions, options).await;
         }
 
         if let BrokerRequest::Seek { topic, group, to } = request
             && is_client
-            && Box::pin(self.seek_consumers(topic, group, to, context)).await?
+            && Box::pin(self.seek_consumers(topic, group, to, options)).await?
         {
             return Ok(BrokerResponse::Done);
         }
@@ -254,10 +254,10 @@ impl Broker {
             | BrokerRequest::Seek { topic, .. }
             | BrokerRequest::DeleteGroup { topic, .. }
             | BrokerRequest::Positions { topic, .. }
-            | BrokerRequest::SetPosition { topic, .. } => self.handle_on_leader(&request, topic, context).await,
+            | BrokerRequest::SetPosition { topic, .. } => self.handle_on_leader(&request, topic, options).await,
             BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms, format } => {
                 let partition = report.partition.insert(self.log.partition(topic).await?);
-                let RequestContext { reply_bytes_max, zero_copy, .. } = context;
+                let RequestOptions { reply_bytes_max, zero_copy, .. } = options;
                 let reader = if is_client { Reader::Client } else { Reader::Forwarded };
                 let max_bytes = if is_client { max_bytes } else { max_bytes.min(reply_bytes_max) };
                 let batches = ReadRequest::batches(offset, max_records, max_bytes);
@@ -271,8 +271,8 @@ impl Broker {
                     }
                 }
             }
-            BrokerRequest::State { topic } => Ok(BrokerResponse::json(&self.state_of(topic, context.origin).await?)),
-            BrokerRequest::Groups { topic } => Ok(BrokerResponse::json(&self.cursors_of(topic, context.origin).await?)),
+            BrokerRequest::State { topic } => Ok(BrokerResponse::json(&self.state_of(topic, options.origin).await?)),
+            BrokerRequest::Groups { topic } => Ok(BrokerResponse::json(&self.cursors_of(topic, options.origin).await?)),
         }
     }
 
@@ -286,9 +286,9 @@ impl Broker {
         self: &Arc<Self>,
         request: &BrokerRequest<'_>,
         name: &str,
-        context: RequestContext,
+        options: RequestOptions,
     ) -> Result<BrokerResponse, BrokerError> {
-        let deadline = context.leader_deadline.unwrap_or_else(|| self.default_deadline());
+        let deadline = options.leader_deadline.unwrap_or_else(|| self.default_deadline());
         // For `Next`, the leader may wait for its lease and then for the cursor to be stored, each up to the request
         // timeout. Allow for both. If this node gave up earlier, the cursor could advance past a record that the client
         // never receives.
@@ -300,8 +300,8 @@ impl Broker {
         loop {
             let partition = self.log.partition(name).await?;
             let (route, number) = partition.route_and_last();
-            match (route, context.origin) {
-                (Route::Here, _) => match self.handle_locally(request, &partition, context.reply_bytes_max).await {
+            match (route, options.origin) {
+                (Route::Here, _) => match self.handle_locally(request, &partition, options.reply_bytes_max).await {
                     Ok(response) => return Ok(response),
                     Err(CursorError::TooLarge { bytes }) => return Ok(BrokerResponse::TooLarge { bytes }),
                     Err(CursorError::Rejected(rejection)) => return Err(rejection),
@@ -314,7 +314,7 @@ impl Broker {
                 }
                 (Route::Wait, _) => {}
                 (Route::Node(node_id), Origin::Client) => {
-                    match self.forward_to_leader(request, &partition, node_id, context.reply_bytes_max, wait).await? {
+                    match self.forward_to_leader(request, &partition, node_id, options.reply_bytes_max, wait).await? {
                         ForwardOutcome::Answered(response) => return Ok(response),
                         ForwardOutcome::Retry => {}
                     }

@@ -13,7 +13,7 @@ const SEGMENT_ENTRIES_MIN: u64 = 100_000;
 impl Broker {
     /// Waits until the client may make `count` metadata changes. The caller must hold no lock or permit.
     pub(crate) async fn admit_mutations(&self, count: u32) {
-        self.buckets.admit_mutations(&self.context, count).await;
+        self.quota_usage.admit_mutations(&self.context, count).await;
     }
 
     /// Waits until the client may create `count` partitions. Checks the partition limits first, because every attempt

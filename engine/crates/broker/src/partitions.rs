@@ -14,7 +14,7 @@ use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_partitions::cursors::get;
 
 use super::forward::messages::BrokerRequest;
-use super::{Broker, BrokerResponse, RETRY_INTERVAL, RequestContext};
+use super::{Broker, BrokerResponse, RETRY_INTERVAL, RequestOptions};
 
 /// Maximum backoff before the partitions of a topic are polled again.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -49,12 +49,12 @@ impl Broker {
         self: &Arc<Self>,
         request: BrokerRequest<'_>,
         partitions: u32,
-        context: RequestContext,
+        options: RequestOptions,
     ) -> Result<BrokerResponse, BrokerError> {
         // All partitions share one deadline.
-        let context = RequestContext { leader_deadline: Some(self.default_deadline()), ..context };
+        let options = RequestOptions { leader_deadline: Some(self.default_deadline()), ..options };
         match request {
-            BrokerRequest::Next { topic, group } => self.next_of_any(topic, group, partitions, context).await,
+            BrokerRequest::Next { topic, group } => self.next_of_any(topic, group, partitions, options).await,
             BrokerRequest::Seek { topic, to: SeekTo::Offset(_), .. } => {
                 let text = format!("offsets are per partition; name one of {topic}/0 to {topic}/{}", partitions - 1);
                 Err(BrokerError::new(ErrorKind::BadRequest, text))
@@ -64,7 +64,7 @@ impl Broker {
                 let mut missing = None;
                 for number in 0..partitions {
                     let name = format!("{}/{number}", request.topic());
-                    match Box::pin(self.handle(request.with_topic(&name), context)).await {
+                    match Box::pin(self.handle(request.with_topic(&name), options)).await {
                         Ok(_) => is_done = true,
                         // A group has a cursor only in the partitions that it has read. Fail only if it has none at
                         // all.
@@ -91,14 +91,14 @@ impl Broker {
         topic: &str,
         group: &str,
         partitions: u32,
-        context: RequestContext,
+        options: RequestOptions,
     ) -> Result<BrokerResponse, BrokerError> {
-        let deadline = context.leader_deadline.unwrap_or_else(|| self.default_deadline());
+        let deadline = options.leader_deadline.unwrap_or_else(|| self.default_deadline());
         let turn = self.read_turn.fetch_add(1, Ordering::Relaxed);
         let mut pause = RETRY_INTERVAL;
         loop {
-            let context = RequestContext { leader_deadline: Some(Instant::now()), ..context };
-            match self.next_of_any_now(topic, group, in_turn(turn, partitions), context).await {
+            let options = RequestOptions { leader_deadline: Some(Instant::now()), ..options };
+            match self.next_of_any_now(topic, group, in_turn(turn, partitions), options).await {
                 Err(rejection) if rejection.kind == ErrorKind::NotReady && Instant::now() < deadline => {
                     tokio::time::sleep(pause.min(deadline - Instant::now())).await;
                     // Back off: there may be many partitions, and one may be leaderless for hours.
@@ -114,12 +114,12 @@ impl Broker {
         topic: &str,
         group: &str,
         partitions: impl Iterator<Item = u32>,
-        context: RequestContext,
+        options: RequestOptions,
     ) -> Result<BrokerResponse, BrokerError> {
         let mut rejected = None;
         for number in partitions {
             let name = format!("{topic}/{number}");
-            match Box::pin(self.handle(BrokerRequest::Next { topic: &name, group }, context)).await {
+            match Box::pin(self.handle(BrokerRequest::Next { topic: &name, group }, options)).await {
                 Ok(BrokerResponse::NoRecord) => {}
                 Ok(BrokerResponse::TooLarge { bytes }) => {
                     // The connection reserves memory and retries. Undo the turn, so that the retry gets this same

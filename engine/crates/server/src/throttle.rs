@@ -16,15 +16,15 @@ impl<O: PendingResponses> Channel<O> {
     /// Returns true if the next request of this kind must wait for [`Channel::pause`].
     #[inline]
     pub(crate) fn must_pause(&mut self, kind: QuotaKind) -> bool {
-        self.meter.refresh(&self.session, &self.broker.buckets);
+        self.meter.refresh(&self.session, &self.broker.quota_usage);
         self.meter.paused_until(kind).is_some()
     }
 
     /// Charges a request to the user's quota. Returns the pause that follows it, in milliseconds.
     #[inline]
     pub(crate) fn charge(&mut self, kind: QuotaKind, bytes: usize) -> i32 {
-        self.meter.refresh(&self.session, &self.broker.buckets);
-        self.meter.charge(&self.broker.buckets, kind, bytes)
+        self.meter.refresh(&self.session, &self.broker.quota_usage);
+        self.meter.charge(&self.broker.quota_usage, kind, bytes)
     }
 
     /// Charges a decompression to the client's quotas. If the client has a quota on request time, the time is charged.
@@ -40,8 +40,8 @@ impl<O: PendingResponses> Channel<O> {
     /// Charges the time that the connection has run since the last call. Returns the pause in milliseconds.
     #[inline]
     pub(crate) fn charge_time(&mut self) -> i32 {
-        self.meter.refresh(&self.session, &self.broker.buckets);
-        self.meter.charge_time(&self.broker.buckets)
+        self.meter.refresh(&self.session, &self.broker.quota_usage);
+        self.meter.charge_time(&self.broker.quota_usage)
     }
 
     /// Sends replies until the pause is over, the quota changes or the broker shuts down.
@@ -75,7 +75,7 @@ impl<O: PendingResponses> Channel<O> {
             };
             self.send_while(Box::pin(woken)).await?;
             self.session.refresh();
-            self.meter.refresh(&self.session, &self.broker.buckets);
+            self.meter.refresh(&self.session, &self.broker.quota_usage);
         }
         self.restart_timeouts();
         match &self.lifetime {

@@ -26,7 +26,7 @@ use walrus_client::protocol::status::{ClusterReport, Contact, GroupRow, Impaired
 use walrus_common::histogram::{Histogram, HistogramSnapshot};
 use walrus_common::platform::{clock, exec};
 use walrus_common::types::NodeId;
-use walrus_context::access::quotas::{Buckets, QuotaKind};
+use walrus_context::access::quotas::{QuotaKind, QuotaUsage};
 use walrus_context::access::{Session, audit};
 use walrus_context::jobs::{JobKind, Jobs};
 use walrus_context::metrics::{Counters, ProtocolCounters};
@@ -131,7 +131,7 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
     fetched_bytes(&mut out, broker.log.fetched_bytes());
     connections(&mut out, &status.broker);
     certificates(&mut out, broker);
-    access(&mut out, &broker.buckets);
+    access(&mut out, &broker.quota_usage);
     topics(&mut out, &broker.log, session);
     groups::lags(&mut out, &status.broker.consumers);
     groups::counts(&mut out, broker);
@@ -254,12 +254,12 @@ fn certificates(out: &mut Scrape, broker: &Broker) {
     out.series("walrus_oauth_keys_age_seconds", "Time since an issuer's keys were fetched, or else since 1970", rows);
 }
 
-fn access(out: &mut Scrape, buckets: &Buckets) {
+fn access(out: &mut Scrape, quota_usage: &QuotaUsage) {
     let totals = audit::totals();
     out.counter("walrus_logins_total", "Successful logins", totals.logins);
     out.counter("walrus_login_failures_total", "Failed logins and TLS handshakes", totals.failed_logins);
     out.counter("walrus_denials_total", "Operations that the ACLs denied", totals.denials);
-    let delays = QuotaKind::RATES.map(|kind| (vec![("quota", kind.name().to_owned())], buckets.delayed(kind)));
+    let delays = QuotaKind::RATES.map(|kind| (vec![("quota", kind.name().to_owned())], quota_usage.delayed(kind)));
     let delays = delays.into_iter().map(|(labels, delay)| (labels, ConstCounter::new(delay.as_secs_f64())));
     out.series("walrus_quota_delay_seconds_total", "Sum of the pauses that quotas imposed on connections", delays);
 }

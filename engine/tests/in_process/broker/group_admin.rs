@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use walrus_broker::forward::messages::BrokerRequest;
-use walrus_broker::{Origin, RequestContext, topics};
+use walrus_broker::{Origin, RequestOptions, topics};
 use walrus_common::types::{Offset, PartitionId, SeekTo, SegmentUid, TopicSettings};
 use walrus_coordinators::groups::Committed;
 use walrus_coordinators::internal_topic::GROUPS;
@@ -13,8 +13,8 @@ use walrus_metadata::state::State;
 
 use crate::nodes::{RECORDS, Running, eventually};
 
-const CONTEXT: RequestContext =
-    RequestContext { origin: Origin::Client, reply_bytes_max: 1 << 20, leader_deadline: None, zero_copy: false };
+const OPTIONS: RequestOptions =
+    RequestOptions { origin: Origin::Client, reply_bytes_max: 1 << 20, leader_deadline: None, zero_copy: false };
 
 /// The surviving nodes have no replica of the open segment, and would mistake its start for the high watermark.
 #[test]
@@ -34,10 +34,10 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
         topics::register(&broker, GROUPS.name, GROUPS.settings(&broker.context)).await.expect("is registered");
         let internal = broker.groups.partition_of("g").expect("is there");
         let set = BrokerRequest::SetPosition { topic: &internal.name, group: "g", partition_id, offset: Offset(2) };
-        broker.handle(set, CONTEXT).await.expect("is stored");
+        broker.handle(set, OPTIONS).await.expect("is stored");
         let seek = BrokerRequest::Seek { topic: "t", group: "g", to: SeekTo::Last };
-        broker.handle(seek, CONTEXT).await.expect_err("the partition has no leader");
-        let positions = broker.positions(Some("g"), CONTEXT).await.expect("are known");
+        broker.handle(seek, OPTIONS).await.expect_err("the partition has no leader");
+        let positions = broker.positions(Some("g"), OPTIONS).await.expect("are known");
         assert_eq!(positions[0].offsets[&partition_id], 2);
     });
 }
@@ -86,7 +86,7 @@ impl TestCoordinator {
     }
 
     fn position(&self) -> u64 {
-        let positions = self.node.broker().positions(Some("g"), CONTEXT);
+        let positions = self.node.broker().positions(Some("g"), OPTIONS);
         self.node.runtime.block_on(positions).expect("are known")[0].offsets[&self.partition_id] as u64
     }
 

@@ -21,7 +21,7 @@ use walrus_partitions::ends::Ends;
 use super::lag_ages::Position;
 use super::peers::{Request, Response};
 use super::{LOCKED_PARTITIONS_MAX, Status};
-use crate::RequestContext;
+use crate::RequestOptions;
 
 /// Maximum number of rows in a node's metrics, which are polled frequently.
 const METRICS_ROWS_MAX: usize = 1000;
@@ -171,8 +171,8 @@ impl Status {
     }
 
     /// Handles `GROUPS` with a topic or a partition.
-    pub async fn groups_of(&self, name: &str, context: RequestContext) -> Result<Vec<GroupStatus>, BrokerError> {
-        let mut rows = self.broker.groups_of(name, context).await?;
+    pub async fn groups_of(&self, name: &str, options: RequestOptions) -> Result<Vec<GroupStatus>, BrokerError> {
+        let mut rows = self.broker.groups_of(name, options).await?;
         let (topic, named) = split_partition(name);
         let positions: Vec<Option<Position>> = self.broker.context.metadata.view(|state| {
             let position = |row: &GroupStatus| {

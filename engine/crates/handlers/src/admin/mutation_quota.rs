@@ -3,7 +3,7 @@
 //! The client retries them after `throttle_time_ms`. Older request versions have no error code for this, so their
 //! changes are delayed until the quota allows them.
 
-use walrus_context::access::quotas::Buckets;
+use walrus_context::access::quotas::QuotaUsage;
 use walrus_server::kafka::errors::{ApiError, Code};
 use walrus_server::kafka::handler::RequestContext;
 
@@ -15,19 +15,19 @@ pub(super) const CREATE_PARTITIONS_VERSION: i16 = 3;
 /// Checks the topics of one request against the quota, and remembers the throttle time for the response.
 pub(super) struct MutationQuota<'a> {
     /// `None` if no topic may be rejected, because the request only validates or its version lacks the error code.
-    buckets: Option<&'a Buckets>,
+    quota_usage: Option<&'a QuotaUsage>,
     throttle_time_ms: i32,
 }
 
 impl<'a> MutationQuota<'a> {
     pub(super) fn new(context: &'a RequestContext<'_>, first_version: i16, validate_only: bool) -> Self {
         let may_reject = context.version >= first_version && !validate_only;
-        MutationQuota { buckets: may_reject.then_some(&context.broker.buckets), throttle_time_ms: 0 }
+        MutationQuota { quota_usage: may_reject.then_some(&context.broker.quota_usage), throttle_time_ms: 0 }
     }
 
     /// Runs the change for one topic. If the client is over its quota, fails with `THROTTLING_QUOTA_EXCEEDED` instead.
     pub(super) async fn run<T>(&mut self, change: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
-        let Some(debt) = self.buckets.and_then(Buckets::mutation_debt) else { return change.await };
+        let Some(debt) = self.quota_usage.and_then(QuotaUsage::mutation_debt) else { return change.await };
         self.throttle_time_ms = i32::try_from(debt.as_millis() + 1).unwrap_or(i32::MAX);
         let text = format!("controller_mutation_rate is exceeded; retry in {} ms", self.throttle_time_ms);
         Err((Code::ThrottlingQuotaExceeded, text))

@@ -149,7 +149,7 @@ impl<O: PendingResponses> Channel<O> {
             lifetime: Lifetime::begin(&port, &session).map(Box::new),
             port,
             memory: broker.memory.share(session.owner()),
-            meter: Meter::new(&session, &broker.buckets),
+            meter: Meter::new(&session, &broker.quota_usage),
             session,
             input: Input::of(bytes),
             output: Output::default(),

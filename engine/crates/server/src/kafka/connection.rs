@@ -217,7 +217,7 @@ impl Connection {
     /// Pauses before the first request, which may be incomplete, while its client is over a quota.
     async fn wait_for_quotas(&mut self, input: &mut Input) -> Result<(), Close> {
         let Some(client_id) = peek_client_id(input.bytes()) else { return Ok(()) };
-        self.channel.meter.set_client_id(&self.channel.session, &self.channel.broker.buckets, client_id);
+        self.channel.meter.set_client_id(&self.channel.session, &self.channel.broker.quota_usage, client_id);
         for kind in [QuotaKind::RequestTime, QuotaKind::Produce] {
             if self.channel.must_pause(kind) && (kind != QuotaKind::Produce || starts_with_write(input.bytes())) {
                 Box::pin(self.channel.pause(kind, input)).await?;

@@ -12,7 +12,7 @@ use walrus_broker::forward::generations::Sender;
 use walrus_broker::forward::messages::{
     BrokerRequest, ForwardedGroup, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written, take_group,
 };
-use walrus_broker::{Broker, Origin, RequestContext};
+use walrus_broker::{Broker, Origin, RequestOptions};
 use walrus_common::records::kafka::RecordBatch;
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::Offset;
@@ -83,14 +83,14 @@ async fn send_stopping(mut stream: Stream) -> io::Result<()> {
 
 /// Handles a [`BrokerRequest`] and encodes its response. Returns `None` if the frame is malformed.
 async fn handle_request(broker: &Arc<Broker>, mut body: Bytes, reply: &mut Vec<u8>) -> Option<()> {
-    let context = RequestContext {
+    let options = RequestOptions {
         origin: Origin::Node,
         reply_bytes_max: body.try_get_u32_le().ok()? as usize,
         leader_deadline: None,
         zero_copy: false,
     };
     let response = match serde_json::from_slice::<BrokerRequest<'_>>(&body) {
-        Ok(request) => broker.handle(request, context).await,
+        Ok(request) => broker.handle(request, options).await,
         Err(error) => Err(BrokerError::new(ErrorKind::BadRequest, error.to_string())),
     };
     put_response(reply, &response);

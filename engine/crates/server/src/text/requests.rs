@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use walrus_broker::forward::messages::BrokerRequest;
 use walrus_broker::status::Status;
-use walrus_broker::{Broker, BrokerResponse, FetchReport, Origin, RequestContext, topics};
+use walrus_broker::{Broker, BrokerResponse, FetchReport, Origin, RequestOptions, topics};
 use walrus_client::protocol::command::DEFAULT_FETCH_BYTES;
 use walrus_client::protocol::{Request, reply};
 use walrus_common::records::{PREFIX_BYTES, RecordFormat, put_prefix};
@@ -31,19 +31,19 @@ async fn dispatch_gated(
     status: &Status,
     session: &mut Session,
     request: Request<'_>,
-    context: RequestContext,
+    options: RequestOptions,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
     let broker = status.broker();
     if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
-        return dispatch_authorized(status, session, request, context, report).await;
+        return dispatch_authorized(status, session, request, options, report).await;
     }
     if !broker.context.lease.is_valid() {
         wait_at_gate(broker, request).await?;
     }
     tokio::select! {
         biased;
-        response = dispatch_authorized(status, session, request, context, report) => response,
+        response = dispatch_authorized(status, session, request, options, report) => response,
         () = broker.context.lease.isolated() => {
             let text = "this node lost contact with the majority of the cluster; the request may have been carried out";
             Err(BrokerError::new(ErrorKind::Timeout, text))
@@ -71,12 +71,12 @@ async fn dispatch_authorized(
     status: &Status,
     session: &mut Session,
     request: Request<'_>,
-    context: RequestContext,
+    options: RequestOptions,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
     session.refresh();
     authorize(session, request)?;
-    let response = dispatch(status, session, request, context, report).await;
+    let response = dispatch(status, session, request, options, report).await;
     match request {
         Request::Fetch { .. } => {
             // The permission may have been revoked while the request waited for records.
@@ -108,7 +108,7 @@ async fn dispatch(
     status: &Status,
     session: &Session,
     request: Request<'_>,
-    context: RequestContext,
+    options: RequestOptions,
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
     let broker = status.broker();
@@ -165,7 +165,7 @@ async fn dispatch(
             return Ok(BrokerResponse::json(&state));
         }
         Request::Groups { topic } => {
-            let mut rows = Box::pin(status.groups_of(topic, context)).await?;
+            let mut rows = Box::pin(status.groups_of(topic, options)).await?;
             rows.retain(|row| shows(Resource::Group(&row.group)));
             return Ok(BrokerResponse::json(&rows));
         }
@@ -183,7 +183,7 @@ async fn dispatch(
         // another node, which does not know the client.
         broker.admit_mutations_of(topic).await;
     }
-    broker.handle_with_report(broker_request, context, report).await
+    broker.handle_with_report(broker_request, options, report).await
 }
 
 /// Returns the size limit of a `FETCH`, capped so that the reply fits in a frame. A single record always fits.
@@ -259,7 +259,7 @@ impl Connection {
         }
         loop {
             let (status, mut session) = (Arc::clone(&self.channel.port.status), self.channel.session.clone());
-            let context = RequestContext {
+            let options = RequestOptions {
                 origin: Origin::Client,
                 reply_bytes_max: memory.reply_bytes_max(),
                 leader_deadline: None,
@@ -267,7 +267,7 @@ impl Connection {
                     && matches!(request, Request::Fetch { .. })
                     && !self.uses_lines(),
             };
-            let dispatching = Box::pin(dispatch_gated(&status, &mut session, request, context, report));
+            let dispatching = Box::pin(dispatch_gated(&status, &mut session, request, options, report));
             let response = self.channel.send_while(dispatching).await?;
             let bytes = match &response {
                 Ok(BrokerResponse::TooLarge { bytes }) => announced_bytes.max(*bytes),

@@ -29,9 +29,10 @@ const PERCENT_NS: u64 = 10_000_000;
 /// Once a user has this many buckets of one kind, all its further client ids share a single bucket.
 const CLIENT_IDS_MAX: usize = 1000;
 
-/// The token buckets of one node. A token is a byte, a nanosecond, or a thousandth of a metadata change.
+/// What each user has used of its quotas on this node, kept as token buckets. A token is a byte, a nanosecond, or a
+/// thousandth of a metadata change.
 #[derive(Debug, Default)]
-pub struct Buckets {
+pub struct QuotaUsage {
     table: Mutex<Table>,
     /// The sum of all pauses in microseconds, by [`QuotaKind`].
     delayed_micros: [AtomicU64; QuotaKind::RATES.len()],
@@ -58,7 +59,7 @@ enum Key {
     BuiltIn,
 }
 
-impl Buckets {
+impl QuotaUsage {
     /// Returns the sum of the pauses that one of [`QuotaKind::RATES`] has imposed.
     pub fn delayed(&self, kind: QuotaKind) -> Duration {
         Duration::from_micros(self.delayed_micros[kind as usize].load(Ordering::Relaxed))

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use walrus_common::token_bucket::TokenBucket;
 pub use walrus_security::quota::QuotaKind;
 
-pub use self::buckets::Buckets;
+pub use self::buckets::QuotaUsage;
 pub use self::current::metered;
 use super::Session;
 
@@ -43,36 +43,36 @@ struct Limit {
 }
 
 impl Meter {
-    pub fn new(session: &Session, buckets: &Buckets) -> Self {
+    pub fn new(session: &Session, quota_usage: &QuotaUsage) -> Self {
         let mut meter = Meter { version: 0, limits: PAUSING.map(|_| None) };
-        meter.refresh(session, buckets);
+        meter.refresh(session, quota_usage);
         meter
     }
 
     /// Reloads the quotas if the session has seen a change. A changed rate starts without debt.
     #[inline]
-    pub fn refresh(&mut self, session: &Session, buckets: &Buckets) {
+    pub fn refresh(&mut self, session: &Session, quota_usage: &QuotaUsage) {
         if self.version != session.version() {
-            self.load(session, buckets);
+            self.load(session, quota_usage);
         }
     }
 
     /// Switches to the quotas of the next request's client id.
     #[inline]
-    pub fn set_client_id(&mut self, session: &Session, buckets: &Buckets, client_id: &[u8]) {
+    pub fn set_client_id(&mut self, session: &Session, quota_usage: &QuotaUsage, client_id: &[u8]) {
         if current::set_client_id(client_id) {
-            self.load(session, buckets);
+            self.load(session, quota_usage);
         }
     }
 
     #[cold]
-    fn load(&mut self, session: &Session, buckets: &Buckets) {
+    fn load(&mut self, session: &Session, quota_usage: &QuotaUsage) {
         self.version = session.version();
         let now = Instant::now();
         let client_id = current::client_id();
         for kind in PAUSING {
             let old = self.limits[kind as usize].take();
-            self.limits[kind as usize] = buckets.find(session, &client_id, kind, now).map(|bucket| {
+            self.limits[kind as usize] = quota_usage.find(session, &client_id, kind, now).map(|bucket| {
                 let unchanged = old.filter(|old| Arc::ptr_eq(&old.bucket, &bucket));
                 unchanged.unwrap_or_else(|| Limit { resume_at: now + bucket.charge(0, now), bucket })
             });
@@ -103,24 +103,24 @@ impl Meter {
 
     /// Charges a request. Returns the pause that follows it in milliseconds, as Kafka's `throttle_time_ms`.
     #[inline]
-    pub fn charge(&mut self, buckets: &Buckets, kind: QuotaKind, tokens: usize) -> i32 {
+    pub fn charge(&mut self, quota_usage: &QuotaUsage, kind: QuotaKind, tokens: usize) -> i32 {
         let Some(limit) = &mut self.limits[kind as usize] else { return 0 };
         let now = Instant::now();
         let pause = limit.bucket.charge(tokens as u64, now);
         // A request can be charged in several steps, whose pauses overlap. Record only the time by which this step
         // extends the pause, so that the metric counts none of it twice.
-        buckets.record_delay(kind, (now + pause).saturating_duration_since(limit.resume_at.max(now)));
+        quota_usage.record_delay(kind, (now + pause).saturating_duration_since(limit.resume_at.max(now)));
         limit.resume_at = now + pause;
         i32::try_from(pause.as_millis()).unwrap_or(i32::MAX)
     }
 
     /// Charges the time that the connection has run since the last call. Returns the pause in milliseconds.
     #[inline]
-    pub fn charge_time(&mut self, buckets: &Buckets) -> i32 {
+    pub fn charge_time(&mut self, quota_usage: &QuotaUsage) -> i32 {
         if !self.is_timed() {
             return 0;
         }
-        self.charge(buckets, QuotaKind::RequestTime, current::take_busy_time().as_nanos() as usize)
+        self.charge(quota_usage, QuotaKind::RequestTime, current::take_busy_time().as_nanos() as usize)
     }
 }
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use walrus_security::quota::{QuotaKind, THOUSANDTHS};
 
-use super::{Buckets, current};
+use super::{QuotaUsage, current};
 use crate::Context;
 
 const KIND: QuotaKind = QuotaKind::Mutations;
 
-impl Buckets {
+impl QuotaUsage {
     /// Charges `count` changes to the client, and waits until the debt of its earlier changes is paid. Background tasks
     /// never wait.
     ///
