@@ -12,6 +12,12 @@ impl Config {
         self.write_buffer_bytes.min(self.request_memory_bytes / 2).min(CLIENT_FRAME_BYTES_MAX)
     }
 
+    /// Returns the size of the largest stored batch that every kind of read can return. Compaction may make a batch
+    /// larger than [`Config::batch_bytes_max`], but not larger than this.
+    pub fn readable_bytes_max(&self) -> usize {
+        2 * self.batch_bytes_max()
+    }
+
     /// Returns the memory settings that must be raised for the configured sizes of frames and batches, each with its
     /// lowest sufficient value.
     pub(crate) fn memory_shortfalls(&self) -> Vec<(&'static str, usize)> {

@@ -132,7 +132,7 @@ impl Part {
     /// Reads the records again. Returns `None` if the log no longer has the same bytes.
     async fn reload(&mut self, broker: &Arc<Broker>) -> Option<()> {
         let Source { ref partition, mut offset, mut count, max_bytes, format } = *self.source.as_ref()?;
-        let reply_bytes_max = self.bytes.max(2 * broker.context.config.batch_bytes_max());
+        let reply_bytes_max = self.bytes.max(broker.context.config.readable_bytes_max());
         let partition = broker.log.partitions().get(partition)?;
         let mut all = Vec::with_capacity(self.bytes);
         // Several reads may be needed. Where a read ends depends on the segment's index and on the replica that serves

@@ -6,6 +6,7 @@
 pub mod checker;
 #[cfg(target_os = "linux")]
 pub mod cluster;
+pub mod compression;
 pub mod environment;
 pub mod frames;
 pub mod history;

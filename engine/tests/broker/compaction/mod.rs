@@ -6,6 +6,7 @@ mod cli;
 mod faults;
 #[cfg(target_os = "linux")]
 mod full_disk;
+mod growth;
 #[cfg(target_os = "linux")]
 mod memory;
 mod policy;

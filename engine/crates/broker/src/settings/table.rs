@@ -168,7 +168,7 @@ pub(super) static SETTINGS: &[Setting] = &[
         .effect("With `gzip`: up to 6 selects level 6, and above that level 8.")
         .check(|value, _| if value == "0" { Err("expected 1 to 9, or -1 for the default".into()) } else { Ok(()) }),
     setting("compression.lz4.level", "compression.lz4.level", Kind::Int(1, 17), "9")
-        .effect("With `lz4`: above 9 selects a slower encoder that compresses more."),
+        .effect("With `lz4`: above 9 selects blocks of up to 4 MiB, which compress slightly more."),
     setting("compression.type", "compression.type", CODECS, "producer")
         .effect("Unless `producer`, the leader converts each Kafka producer's batch to this codec."),
     setting("compression.zstd.level", "compression.zstd.level", Kind::Int(-131_072, 22), "3")

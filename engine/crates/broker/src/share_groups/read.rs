@@ -133,7 +133,7 @@ struct Reading<'a> {
 
 impl Reading<'_> {
     async fn read_values(&mut self, request: ReadRequest) -> Result<(), BrokerError> {
-        let reply_bytes_max = 2 * self.broker.context.config.batch_bytes_max();
+        let reply_bytes_max = self.broker.context.config.readable_bytes_max();
         let records = self.broker.fetch(self.partition, ReadRequest { reply_bytes_max, ..request }).await?;
         self.found.end = request.offset;
         self.skip_to(records.first_offset());

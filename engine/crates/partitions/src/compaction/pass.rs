@@ -10,6 +10,7 @@ use walrus_common::counts::skip_gaps;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::{exec, random};
+use walrus_common::records::kafka::compact::Thinner;
 use walrus_common::records::kafka::{self, Header};
 use walrus_common::types::Offset;
 use walrus_common::wall_clock::WallClock;
@@ -62,7 +63,9 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let inputs: Vec<Input> = inputs.collect();
     let input_bytes: u64 = inputs.iter().map(|input| input.bytes).sum();
     let inputs_end = inputs.last().map_or(end, |input| input.offsets.end);
-    let replaced = pass.replace_all(inputs, Rewriter::new(mapped, plan.expired_end, listed, inputs_end)).await;
+    let thinner = Thinner::new(log.context.config.readable_bytes_max());
+    let rewriter = Rewriter::new(mapped, plan.expired_end, listed, inputs_end, thinner);
+    let replaced = pass.replace_all(inputs, rewriter).await;
     if replaced.is_err() && pass.claim.is_released() {
         tracing::info!(partition = %partition.name, "stopped compacting because the claim was released; will retry");
         return Ok(false);
@@ -269,6 +272,10 @@ pub(super) async fn feed(
             Err(_) if permit.needs_upgrade() => decoders.upgrade(&mut permit).await,
             Err(error) => {
                 let what = format!("failed to rewrite the batch at offset {}", batches[0].0.base_offset);
+                if error.kind() == io::ErrorKind::FileTooLarge {
+                    let text = format!("{what}: {error}; raise --request-memory-bytes and --write-buffer-bytes");
+                    return Err(BrokerError::new(ErrorKind::Internal, text));
+                }
                 return Err(internal(&what, &error));
             }
         }

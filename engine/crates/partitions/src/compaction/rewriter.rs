@@ -39,13 +39,13 @@ pub(super) struct Rewriter {
 
 impl Rewriter {
     /// Creates a rewriter for the inputs up to `end`.
-    pub(super) fn new(mapped: Mapped, expired_end: Offset, listed: Vec<Offset>, end: Offset) -> Self {
+    pub(super) fn new(mapped: Mapped, expired_end: Offset, listed: Vec<Offset>, end: Offset, thinner: Thinner) -> Self {
         assert!(expired_end <= mapped.range.start, "only a tombstone that an earlier pass has mapped can expire");
         // Keep a tombstone at the last offset until a later pass reaches further. Without it, the compacted records
         // would end in a hole, which `Fetch` ends with a transaction marker. The kafka-go client mistakes that marker
         // for a record, even in a topic that has never had a transaction.
         let expired_end = expired_end.min(Offset(end.0.saturating_sub(1)));
-        let (first_undecodable, next, out, kept, thinner) = Default::default();
+        let (first_undecodable, next, out, kept) = Default::default();
         Rewriter { mapped, expired_end, first_undecodable, listed, next, out, kept, thinner }
     }
 

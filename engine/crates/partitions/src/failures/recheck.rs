@@ -76,7 +76,7 @@ async fn check(log: &Arc<Log>, id: PartitionId, attempt: Attempt) {
     match attempt {
         Attempt::Read { offset, format, reads_committed } => {
             let isolation = if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
-            let reply_bytes_max = log.context.config.batch_bytes_max();
+            let reply_bytes_max = log.context.config.readable_bytes_max();
             let request = ReadRequest { reply_bytes_max, format, isolation, ..ReadRequest::batches(offset, 1, 1) };
             drop(log.read(&partition, request).await);
         }

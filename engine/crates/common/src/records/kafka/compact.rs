@@ -14,10 +14,12 @@ use super::write::{NO_PRODUCER, end_batch, put_varint, varint_bytes};
 use super::{APPEND_TIME, CODEC_MASK, COUNT_MAX, Decoder, HEADER_BYTES, Header, SEQUENCE_END, TRANSACTIONAL};
 use crate::types::Offset;
 
-/// Number of bytes at which a block is full. The fields before a record's key may exceed it, by 21 bytes at most.
-const FILL_BYTES: usize = BLOCK_BYTES - 32;
-/// Maximum size of a thinned batch, which must fit into a message between nodes. Only a single record can reach it.
+/// The fields before a record's key take fewer bytes than this. [`Filter::fill`] may exceed its limit by them.
+const RECORD_START_BYTES: usize = 32;
+/// Maximum size of a thinned batch, which must fit into a message between nodes.
 const THINNED_BYTES_MAX: usize = 192 << 20;
+/// Minimum size of a step. Smaller blocks would compress badly.
+const STEP_BYTES_MIN: usize = 32 << 10;
 
 /// What compaction needs to know about a record.
 #[derive(Debug)]
@@ -118,20 +120,33 @@ pub fn put_emptied(header: &Header, batch: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Removes records from batches. It keeps its buffers from one batch to the next.
-#[derive(Default)]
 pub struct Thinner {
     encoder: Encoder,
     block: Vec<u8>,
+    /// No batch grows beyond this size.
+    bytes_max: usize,
+}
+
+impl Default for Thinner {
+    fn default() -> Self {
+        Thinner::new(THINNED_BYTES_MAX)
+    }
 }
 
 impl Thinner {
+    /// Creates a thinner for readers that can take batches of up to `readable_bytes`.
+    pub fn new(readable_bytes: usize) -> Self {
+        Thinner { encoder: Encoder::default(), block: Vec::new(), bytes_max: readable_bytes.min(THINNED_BYTES_MAX) }
+    }
+
     /// Appends a batch to `out` that starts at the offset delta `from`, has the same codec, and has only the records
     /// whose deltas pass `keep`. There must be at least one, and [`for_each_key`] must have accepted the batch.
     ///
     /// Returns the delta at which the new batch ends. That is the span of the old one, unless its producer compressed
     /// it so much better that it had to be split. The caller then continues from that delta.
     ///
-    /// Fails and leaves `out` unchanged if the batch exceeds the decoder's limits, or a record exceeds 192 MiB.
+    /// Fails and leaves `out` unchanged if the batch exceeds the decoder's limits, or if a single record makes it grow
+    /// beyond what readers can take.
     pub fn put_thinned(
         &mut self,
         (header, batch): (&Header, &[u8]),
@@ -170,7 +185,10 @@ impl Thinner {
         Ok(end)
     }
 
-    /// Compresses with the lowest effort at which the batch does not grow, or else with the highest.
+    /// Compresses with the lowest effort at which the batch does not grow, or else with the codec's highest.
+    ///
+    /// It compresses one step at a time, and ends the batch at the next record once it has grown by more than a step.
+    /// The growth is thus at most two steps and the rest of one record.
     fn put_records(
         &mut self,
         header: &Header,
@@ -189,16 +207,21 @@ impl Thinner {
             return Ok(filter.totals);
         }
 
+        // A producer's batch takes at most half of what readers can take, and two steps take another quarter.
+        let step_bytes = (self.bytes_max / 8).clamp(STEP_BYTES_MIN, BLOCK_BYTES);
+        let grown_bytes_max = records.len().max(self.bytes_max.saturating_sub(HEADER_BYTES));
+        let efforts = Effort::of(codec);
         let start = out.len();
-        for &effort in Effort::of(codec) {
+        for effort in efforts {
             out.truncate(start);
-            let bytes_max = if effort == Effort::Highest { THINNED_BYTES_MAX } else { records.len() };
+            let bytes_max = if efforts.last() == Some(effort) { grown_bytes_max } else { records.len() };
             let mut filter = Filter::new(header, decoder.open(codec, records, usize::MAX), from, &keep);
             for index in 0u32.. {
                 self.block.clear();
-                filter.fill(&mut self.block, FILL_BYTES)?;
+                filter.fill(&mut self.block, step_bytes - RECORD_START_BYTES)?;
                 let block = Block { bytes: &self.block, is_first: index == 0, is_last: filter.is_at_end() };
-                self.encoder.put(codec, effort, block, out)?;
+                self.encoder.put(codec, *effort, block, out)?;
+
                 let bytes = out.len() - start;
                 if bytes > bytes_max {
                     break;
@@ -206,11 +229,12 @@ impl Thinner {
                 if block.is_last {
                     return Ok(filter.totals);
                 }
-                // Readers limit their memory by the largest batch that a producer may send.
-                filter.is_full = bytes > records.len() + BLOCK_BYTES;
+                filter.is_full = bytes > records.len() + step_bytes;
             }
         }
-        Err(io::Error::new(io::ErrorKind::FileTooLarge, "a record is too large when it is compressed again"))
+
+        let text = format!("a record makes the batch exceed {} bytes when it is compressed again", self.bytes_max);
+        Err(io::Error::new(io::ErrorKind::FileTooLarge, text))
     }
 }
 

@@ -7,6 +7,7 @@ use kafka_protocol::records::{
     Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions, TimestampType,
 };
 use walrus_common::records::kafka::{self, HEADER_BYTES};
+use walrus_testkit::compression::with_records;
 
 /// Returns a record with one header, and without a producer.
 pub fn record(offset: i64, key: Option<Bytes>, value: Option<Bytes>, timestamp: i64) -> Record {
@@ -52,10 +53,7 @@ pub fn encode(records: &[Record], codec: u8) -> Vec<u8> {
 /// Encodes the records as one batch whose codec has this id, and compresses them with `compress`.
 pub fn encode_with(records: &[Record], codec: u8, compress: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
     let plain = encode(records, 0);
-    let mut batch = [&plain[..HEADER_BYTES], &compress(&plain[HEADER_BYTES..])].concat();
-    batch[22] |= codec;
-    seal(&mut batch);
-    batch
+    with_records(&plain, codec, &compress(&plain[HEADER_BYTES..])).into()
 }
 
 /// Sets the length and the checksum of a batch.

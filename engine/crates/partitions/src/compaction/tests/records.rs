@@ -8,6 +8,7 @@ use kafka_protocol::records::Record;
 use proptest::collection::vec;
 use proptest::option::weighted;
 use proptest::prelude::*;
+use walrus_common::records::kafka::compact::Thinner;
 use walrus_common::records::kafka::{self, HEADER_BYTES, Header};
 use walrus_common::types::Offset;
 use walrus_context::memory::decompression::{DecoderPermit, Decoders};
@@ -47,7 +48,8 @@ pub(super) async fn compact(log: &[u8], rules: Rules) -> (Vec<u8>, Offset) {
         .await
         .expect("the batches are mapped");
     let end = mapper.end();
-    let mut rewriter = Rewriter::new(mapper.finish(), rules.expired_end, rules.listed, rules.dirty.end);
+    let mut rewriter =
+        Rewriter::new(mapper.finish(), rules.expired_end, rules.listed, rules.dirty.end, Thinner::default());
     for one in batches.chunks(1) {
         let offsets = offsets_of(&one[0].0);
         if rewriter.first_needed(offsets.start) < offsets.end {
@@ -227,6 +229,6 @@ fn a_pass_does_not_go_back_if_a_gap_follows_its_last_input() {
         mapper.add((&header, batch), &AbortedSet::default(), &mut DecoderPermit::default()).expect("is uncompressed");
     }
     assert_eq!(mapper.end(), Offset(5 << 30));
-    let rewriter = Rewriter::new(mapper.finish(), Offset(0), Vec::new(), Offset(10));
+    let rewriter = Rewriter::new(mapper.finish(), Offset(0), Vec::new(), Offset(10), Thinner::default());
     assert_eq!([0, 9, 10].map(|offset| rewriter.first_needed(Offset(offset)).0), [9, 9, 5 << 30]);
 }

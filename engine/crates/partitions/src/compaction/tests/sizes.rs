@@ -2,22 +2,15 @@
 
 use std::io::Write;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use kafka_protocol::records::Record;
 use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 use walrus_common::records::kafka::{self, Header};
 use walrus_common::types::Offset;
+use walrus_testkit::compression::{far_snappy, noise};
 
 use super::batches::{encode_with, record};
 use super::records::{Rules, compact, contents, records_of};
-
-/// Returns numbers that look random.
-fn noise(mut state: u64) -> impl Iterator<Item = u64> {
-    std::iter::repeat_with(move || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        state >> 32
-    })
-}
 
 /// Returns records of an idempotent producer with these values. The last one replaces the first.
 fn records(values: Vec<Bytes>) -> Vec<Record> {
@@ -51,27 +44,6 @@ fn lz4(plain: &[u8]) -> Vec<u8> {
 
 fn snappy(plain: &[u8]) -> Vec<u8> {
     snap::raw::Encoder::new().compress_vec(plain).expect("writes to memory")
-}
-
-/// Returns a snappy encoder that copies from the previous one of `count` equal records, however far back that is.
-/// franz-go's encoder finds such copies too.
-fn far_snappy(count: usize) -> impl Fn(&[u8]) -> Vec<u8> {
-    move |plain| {
-        let distance = plain.len() / count;
-        let mut out: Vec<u8> = (0..4).map(|index| (plain.len() >> (7 * index)) as u8 | 0x80).collect();
-        out[3] &= 0x7f;
-        for (start, piece) in (0usize..).step_by(60).zip(plain.chunks(60)) {
-            let length = (piece.len() as u8 - 1) << 2;
-            if start.checked_sub(distance).is_some_and(|earlier| plain[earlier..].starts_with(piece)) {
-                out.put_u8(length | 3);
-                out.put_u32_le(distance as u32);
-            } else {
-                out.put_u8(length);
-                out.put_slice(piece);
-            }
-        }
-        out
-    }
 }
 
 fn zstd(level: i32, window_log: u32) -> impl Fn(&[u8]) -> Vec<u8> {
@@ -115,9 +87,15 @@ fn a_batch_that_loses_one_record_does_not_grow() {
 
 #[test]
 fn a_batch_of_similar_documents_does_not_grow() {
-    assert_no_growth(&documents(5, 150_000), 2, far_snappy(5));
     assert_no_growth(&documents(9, 40_000), 3, lz4);
     assert_no_growth(&documents(5, 150_000), 4, zstd(3, 21));
+}
+
+#[test]
+fn a_snappy_batch_with_distant_copies_grows_to_about_its_uncompressed_size() {
+    let (before, headers) = thin(&documents(5, 150_000), 2, |plain| far_snappy(plain, plain.len() / 5));
+    let after: Vec<usize> = headers.iter().map(|header| header.total_bytes).collect();
+    assert!(matches!(after[..], [after] if before < after && after < 4 * 151_000), "{before} bytes became {after:?}");
 }
 
 #[test]
@@ -135,7 +113,7 @@ fn a_batch_of_several_blocks_does_not_grow() {
 #[test]
 #[ignore = "slow"]
 fn a_batch_that_must_grow_is_split_and_its_producer_can_continue() {
-    let (before, headers) = thin(&documents(6, 4_500_000), 2, far_snappy(6));
+    let (before, headers) = thin(&documents(6, 4_500_000), 2, |plain| far_snappy(plain, plain.len() / 6));
     let spans: Vec<_> = headers.iter().map(|header| (header.base_offset, header.span())).collect();
     assert_eq!(spans, [(0, 4), (4, 2)]);
     assert!(headers.iter().all(|header| header.total_bytes < before + (8 << 20)));

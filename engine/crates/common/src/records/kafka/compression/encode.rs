@@ -11,7 +11,6 @@ use zlib_rs::{Deflate, DeflateFlush, Status};
 use zstd::zstd_safe::zstd_sys::ZSTD_EndDirective;
 use zstd::zstd_safe::{self, CCtx, CParameter, InBuffer, OutBuffer, ResetDirective};
 
-use super::matcher::{LENGTH_MIN, Match, Matcher};
 use super::{CHUNK_BYTES, FRAMED_SNAPPY, GZIP, GZIP_WINDOW_BITS, LZ4, SNAPPY, ZSTD, lz4};
 use crate::records::kafka::write::end_batch;
 use crate::records::kafka::{CRC_END, HEADER_BYTES};
@@ -27,17 +26,17 @@ pub enum Effort {
     Default,
     /// Several times slower. Only zstd has this step, because its highest effort is slower by far.
     High,
-    /// Like a producer at the codec's highest levels.
+    /// Like a producer at the highest levels of gzip or zstd. For lz4, it only selects larger blocks.
     Highest,
 }
 
 impl Effort {
     /// Returns the efforts of a codec, in ascending order.
     pub fn of(codec: i16) -> &'static [Effort] {
-        if codec == ZSTD {
-            &[Effort::Default, Effort::High, Effort::Highest]
-        } else {
-            &[Effort::Default, Effort::Highest]
+        match codec {
+            SNAPPY => &[Effort::Default],
+            ZSTD => &[Effort::Default, Effort::High, Effort::Highest],
+            _ => &[Effort::Default, Effort::Highest],
         }
     }
 }
@@ -97,7 +96,6 @@ pub struct Encoder {
     gzip: [Option<Deflate>; 2],
     snappy: Option<snap::raw::Encoder>,
     zstd: Option<CCtx<'static>>,
-    matcher: Option<Matcher>,
     buffer: Vec<u8>,
 }
 
@@ -109,8 +107,8 @@ impl Encoder {
         self.buffer.resize(CHUNK_BYTES, 0);
         match codec {
             GZIP => self.gzip(effort, block, out),
-            SNAPPY => self.snappy(effort, block, out),
-            LZ4 => self.lz4(effort, block, out),
+            SNAPPY => self.snappy(block, out),
+            LZ4 => Self::lz4(effort, block, out),
             ZSTD => self.zstd(effort, block, out),
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
@@ -138,9 +136,9 @@ impl Encoder {
         }
     }
 
-    fn snappy(&mut self, effort: Effort, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+    fn snappy(&mut self, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
         if block.is_whole_batch() {
-            return self.raw_snappy(effort, block.bytes, out);
+            return self.raw_snappy(block.bytes, out);
         }
         if block.is_first {
             out.put_slice(FRAMED_SNAPPY);
@@ -150,38 +148,23 @@ impl Encoder {
         if !block.bytes.is_empty() {
             let prefix = out.len();
             out.put_u32(0);
-            self.raw_snappy(effort, block.bytes, out)?;
+            self.raw_snappy(block.bytes, out)?;
             let length = (out.len() - prefix - 4) as u32;
             (&mut out[prefix..]).put_u32(length);
         }
         Ok(())
     }
 
-    /// See <https://github.com/google/snappy/blob/main/format_description.txt>.
-    fn raw_snappy(&mut self, effort: Effort, bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        if effort == Effort::Default {
-            let start = out.len();
-            out.resize(start + snap::raw::max_compress_len(bytes.len()), 0);
-            let written = self.snappy.get_or_insert_with(snap::raw::Encoder::new).compress(bytes, &mut out[start..])?;
-            out.truncate(start + written);
-            return Ok(());
-        }
-        let mut length = bytes.len();
-        while length >= 0x80 {
-            out.put_u8(length as u8 | 0x80);
-            length >>= 7;
-        }
-        out.put_u8(length as u8);
-        let cost = |distance| Some(snappy_copy_bytes(distance));
-        let rest = self.matcher.get_or_insert_default().split(bytes, cost, |literals, found| {
-            put_snappy_literals(literals, out);
-            put_snappy_copies(found, out);
-        });
-        put_snappy_literals(rest, out);
+    fn raw_snappy(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+        let start = out.len();
+        out.resize(start + snap::raw::max_compress_len(bytes.len()), 0);
+        let written = self.snappy.get_or_insert_with(snap::raw::Encoder::new).compress(bytes, &mut out[start..])?;
+        out.truncate(start + written);
         Ok(())
     }
 
-    fn lz4(&mut self, effort: Effort, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+    /// Writes the frame itself, because that of `lz4_flex` owns its output and allocates its buffers for each batch.
+    fn lz4(effort: Effort, block: Block<'_>, out: &mut Vec<u8>) -> io::Result<()> {
         // The sizes 4 to 7 stand for 64 KiB, 256 KiB, 1 MiB and 4 MiB. Consumers allocate that much for each batch.
         let size = match effort {
             Effort::Default => 4,
@@ -195,16 +178,7 @@ impl Encoder {
             out.put_u8((XxHash32::oneshot(0, &descriptor) >> 8) as u8);
         }
         for bytes in block.bytes.chunks(256 << (2 * size)) {
-            let prefix = out.len();
-            out.put_u32_le(0);
-            self.lz4_block(effort, bytes, out)?;
-            let mut length = (out.len() - prefix - 4) as u32;
-            if length as usize >= bytes.len() {
-                out.truncate(prefix + 4);
-                out.put_slice(bytes);
-                length = bytes.len() as u32 | lz4::STORED;
-            }
-            (&mut out[prefix..]).put_u32_le(length);
+            Self::lz4_block(bytes, out)?;
         }
         if block.is_last {
             out.put_u32_le(0);
@@ -212,23 +186,21 @@ impl Encoder {
         Ok(())
     }
 
-    /// See <https://github.com/lz4/lz4/blob/dev/doc/lz4_Block_format.md>.
-    fn lz4_block(&mut self, effort: Effort, bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        if effort == Effort::Default {
-            let start = out.len();
-            out.resize(start + lz4_flex::block::get_maximum_output_size(bytes.len()), 0);
-            let written = lz4_flex::block::compress_into(bytes, &mut out[start..]).map_err(io::Error::other)?;
+    /// Appends a block of a frame with its length. Stores the bytes as they are if they do not shrink.
+    fn lz4_block(bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+        let prefix = out.len();
+        let start = prefix + size_of::<u32>();
+        out.resize(start + lz4_flex::block::get_maximum_output_size(bytes.len()), 0);
+        let written = lz4_flex::block::compress_into(bytes, &mut out[start..]).map_err(io::Error::other)?;
+
+        if written < bytes.len() {
             out.truncate(start + written);
-            return Ok(());
+            (&mut out[prefix..]).put_u32_le(written as u32);
+        } else {
+            out.truncate(prefix);
+            out.put_u32_le(bytes.len() as u32 | lz4::STORED);
+            out.put_slice(bytes);
         }
-        // A token and a distance.
-        let cost = |distance| u16::try_from(distance).is_ok().then_some(3);
-        let rest = self.matcher.get_or_insert_default().split(bytes, cost, |literals, found| {
-            put_lz4_literals(literals, found.length - LENGTH_MIN, out);
-            out.put_u16_le(found.distance as u16);
-            put_lz4_excess(found.length - LENGTH_MIN, out);
-        });
-        put_lz4_literals(rest, 0, out);
         Ok(())
     }
 
@@ -268,61 +240,6 @@ fn zstd_parameters(effort: Effort, is_whole_batch: bool) -> &'static [CParameter
         (Effort::Highest, false) => {
             &[CompressionLevel(12), HashLog(21), WindowLog(24), EnableLongDistanceMatching(true)]
         }
-    }
-}
-
-/// Returns the size of the shortest snappy copy at a distance.
-fn snappy_copy_bytes(distance: usize) -> usize {
-    match distance {
-        ..0x800 => 2,
-        0x800..0x1_0000 => 3,
-        _ => 5,
-    }
-}
-
-fn put_snappy_literals(literals: &[u8], out: &mut Vec<u8>) {
-    let Some(last) = literals.len().checked_sub(1) else { return };
-    if last < 60 {
-        out.put_u8((last as u8) << 2);
-    } else {
-        let length_bytes = last.ilog2() / 8 + 1;
-        out.put_u8((59 + length_bytes as u8) << 2);
-        out.put_uint_le(last as u64, length_bytes as usize);
-    }
-    out.put_slice(literals);
-}
-
-fn put_snappy_copies(found: Match, out: &mut Vec<u8>) {
-    let Match { distance, mut length, .. } = found;
-    while length > 0 {
-        let step = length.min(64) as u8;
-        match (snappy_copy_bytes(distance), step) {
-            (2, 4..12) => out.put_slice(&[((distance >> 8) as u8) << 5 | (step - 4) << 2 | 1, distance as u8]),
-            (2 | 3, _) => {
-                out.put_u8((step - 1) << 2 | 2);
-                out.put_u16_le(distance as u16);
-            }
-            _ => {
-                out.put_u8((step - 1) << 2 | 3);
-                out.put_u32_le(distance as u32);
-            }
-        }
-        length -= usize::from(step);
-    }
-}
-
-/// Appends the token and the literals of a sequence. `match_field` is the length of its match, less the minimum.
-fn put_lz4_literals(literals: &[u8], match_field: usize, out: &mut Vec<u8>) {
-    out.put_u8((literals.len().min(15) << 4 | match_field.min(15)) as u8);
-    put_lz4_excess(literals.len(), out);
-    out.put_slice(literals);
-}
-
-/// Appends the part of a length that does not fit into the token.
-fn put_lz4_excess(length: usize, out: &mut Vec<u8>) {
-    if let Some(excess) = length.checked_sub(15) {
-        out.put_bytes(255, excess / 255);
-        out.put_u8((excess % 255) as u8);
     }
 }
 
@@ -377,19 +294,7 @@ mod tests {
                 round_trip(&mut encoder, codec, *effort, &[&sample[..70_000], &sample[..9], &[]]);
                 (1..20).for_each(|bytes| _ = round_trip(&mut encoder, codec, *effort, &[&[7; 20][..bytes]]));
             }
-            assert!(sizes.last() < sizes.first(), "codec {codec}: {sizes:?}");
+            assert!(codec == SNAPPY || sizes.last() < sizes.first(), "codec {codec}: {sizes:?}");
         }
-    }
-
-    /// liblz4 relies on these rules, and `lz4_flex` does not check them.
-    #[test]
-    fn an_lz4_block_ends_with_literals() {
-        let compressed = |bytes: usize| {
-            let mut out = Vec::new();
-            Encoder::default().lz4_block(Effort::Highest, &vec![7; bytes], &mut out).unwrap();
-            out
-        };
-        assert_eq!(compressed(12), [&[0xc0][..], &[7; 12]].concat());
-        assert_eq!(compressed(13), [0x13, 7, 1, 0, 0x50, 7, 7, 7, 7, 7]);
     }
 }
