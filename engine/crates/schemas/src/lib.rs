@@ -9,10 +9,11 @@
 //! The API is the same without the feature `formats`, but no [`Address`] can then be parsed.
 
 mod address;
+mod client;
 #[cfg_attr(not(feature = "formats"), path = "no_formats.rs")]
 mod formats;
 mod framing;
-mod http;
+pub mod http;
 mod registry;
 
 pub use self::address::Address;

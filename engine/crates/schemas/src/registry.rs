@@ -11,8 +11,8 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout};
 use walrus_common::platform::exec;
 
+use crate::client::{Client, Failure, segment};
 use crate::formats::Format;
-use crate::http::{Client, Failure, segment};
 use crate::{Address, Document, Error, Framed, Lookup, Part, SchemaId, Source, printable};
 
 /// Timeout for all requests for one schema.

@@ -4,24 +4,17 @@ use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Empty};
-use hyper::client::conn::http1;
-use hyper::http::uri::Authority;
-use hyper::{Request, StatusCode, Uri, header};
-use hyper_util::rt::TokioIo;
+use hyper::header::HeaderValue;
+use hyper::{StatusCode, Uri};
 use serde_json::Value;
-use tokio::task::JoinSet;
-use walrus_common::platform::{exec, net};
+use walrus_common::platform::exec;
 use walrus_config::{KeySource, OauthIssuer, parse_provider_url};
-use walrus_security::Stream;
+use walrus_schemas::http::{self, Get};
 use walrus_security::tls::ClientTls;
 use walrus_security::token::KeySet;
 
 /// Timeout for one request, from the lookup of the host to the end of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for each address of the host.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -67,54 +60,47 @@ async fn get(url: &Uri, settings: &OauthIssuer) -> Result<Value, String> {
 }
 
 async fn exchange(url: &Uri, settings: &OauthIssuer) -> Result<Value, Failure> {
-    let target = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
-    // Accept any content type, because Kubernetes answers `Accept: application/json` with 406.
-    let mut request = Request::get(target)
-        .header(header::HOST, url.authority().map_or("", Authority::as_str))
-        .header(header::ACCEPT, "*/*")
-        .header(header::USER_AGENT, "walrus");
-    if let Some(path) = &settings.token_file {
-        // Read every time, because Kubernetes replaces the file.
-        let token = read(path).await?;
-        request = request.header(header::AUTHORIZATION, [b"Bearer ", token.trim_ascii()].concat());
-    }
-    let request = request.body(Empty::<Bytes>::new())?;
-    let stream = connect(url, settings).await?;
-    let (mut sender, connection) = http1::handshake::<_, Empty<Bytes>>(TokioIo::new(stream)).await?;
-    // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped, so the connection ends with this call.
-    let mut driver = JoinSet::new();
-    driver.spawn(connection);
-    let response = sender.send_request(request).await?;
-    let status = response.status();
-    if status != StatusCode::OK {
-        let setting = if matches!(status.as_u16(), 401 | 403) { "token-file=" } else { "the URL" };
-        return Err(format!("the provider answered {status}; check {setting} of --oauth-issuer").into());
-    }
-    let mut body = response.into_body();
-    let mut json = Vec::new();
-    while let Some(frame) = body.frame().await {
-        json.extend_from_slice(&frame?.into_data().unwrap_or_default());
-        if json.len() > RESPONSE_BYTES_MAX {
-            return Err("the response is larger than 1 MiB; check the URL of --oauth-issuer".into());
-        }
-    }
-    serde_json::from_slice(&json).map_err(|error| format!("the response is not valid JSON: {error}").into())
+    let authorization = authorization(settings).await?;
+    let tls = if url.scheme_str() == Some("https") { Some(load_tls(settings).await?) } else { None };
+    let request = Get {
+        server: url,
+        tls: tls.as_ref(),
+        target: &url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path())),
+        // Kubernetes answers `Accept: application/json` with 406.
+        accept: "*/*",
+        authorization: authorization.as_ref(),
+        response_bytes_max: RESPONSE_BYTES_MAX,
+    };
+
+    let body = request.send().await.map_err(explain)?;
+    serde_json::from_slice(&body).map_err(|error| format!("the response is not valid JSON: {error}").into())
 }
 
-async fn connect(url: &Uri, settings: &OauthIssuer) -> Result<Stream, Failure> {
-    let host = url.host().unwrap_or_default();
-    let is_plaintext = url.scheme_str() == Some("http");
-    let address = format!("{host}:{}", url.port_u16().unwrap_or(if is_plaintext { 80 } else { 443 }));
-    let socket = net::connect(&address, CONNECT_TIMEOUT).await?;
-    if is_plaintext {
-        return Ok(socket.into());
-    }
+/// Reads the token for each request, because Kubernetes replaces the file.
+async fn authorization(settings: &OauthIssuer) -> Result<Option<HeaderValue>, Failure> {
+    let Some(path) = &settings.token_file else { return Ok(None) };
+    let token = read(path).await?;
+    Ok(Some(HeaderValue::try_from([b"Bearer ", token.trim_ascii()].concat())?))
+}
+
+async fn load_tls(settings: &OauthIssuer) -> Result<ClientTls, Failure> {
     let ca = settings.ca.clone();
     let load = move || -> Result<ClientTls, String> {
         let ca = ca.or_else(|| openssl_probe::probe().cert_file);
         let ca = ca.ok_or("this system has no file of trusted CAs; add ca= to --oauth-issuer")?;
         ClientTls::load(&ca, None).map_err(|error| error.to_string())
     };
-    let tls = exec::spawn_blocking(load).await??;
-    Ok(tls.connect_async(host.trim_matches(['[', ']']), socket).await?)
+    Ok(exec::spawn_blocking(load).await??)
+}
+
+fn explain(error: http::Error) -> Failure {
+    match error {
+        http::Error::Status(status) => {
+            let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+            let setting = if is_denied { "token-file=" } else { "the URL" };
+            format!("the provider answered {status}; check {setting} of --oauth-issuer").into()
+        }
+        http::Error::TooLarge => "the response is larger than 1 MiB; check the URL of --oauth-issuer".into(),
+        other => other.into(),
+    }
 }
