@@ -3,21 +3,26 @@
 use std::time::{Duration, Instant};
 
 use bytes::BufMut;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::ApiKey;
 use walrus_common::records::kafka::{HEADER_BYTES, batches};
 
 use super::Config;
 use super::link::{Link, take_response};
-use super::wire::{self, CRC_AT, CRC_END, Failure, Reader};
+use super::offsets::{EARLIEST, LATEST, list_offset};
+use super::wire::batch::{ATTRIBUTES_AT, CODEC_BITS, CONTROL_BIT, CRC_AT};
+use super::wire::{self, Api, Failure, NOT_A_REPLICA, Reader};
 use crate::{Consumer, DriverError};
+
+const FETCH: Api = Api { key: ApiKey::Fetch, version: 4 };
 
 /// How long the broker holds a fetch at the end of the log. A fetch stays in flight across calls.
 pub(super) const FETCH_WAIT_MS: i32 = 500;
-/// The timestamps that stand for the log start offset and the high watermark in `ListOffsets`.
-const EARLIEST: i64 = -2;
-const LATEST: i64 = -1;
-const OFFSET_OUT_OF_RANGE: i16 = 1;
-/// The attributes of a batch that is compressed or holds transaction markers.
-const UNSUPPORTED_ATTRIBUTES: i64 = 0b10_0111;
+/// The broker responds as soon as it has any record.
+pub(super) const FETCH_BYTES_MIN: i32 = 1;
+const READ_UNCOMMITTED: u8 = 0;
+/// Size of a producer id and a first offset.
+const ABORTED_TRANSACTION_BYTES: i64 = 16;
 
 pub(crate) struct LightConsumer<'a> {
     link: Link<'a>,
@@ -36,34 +41,21 @@ impl<'a> LightConsumer<'a> {
         config: Config,
         at_end: bool,
     ) -> Result<LightConsumer<'a>, DriverError> {
-        let (link, fetch_bytes) = (Link::new(bootstrap, topic), config.fetch_bytes);
-        let mut consumer = LightConsumer { link, fetch_bytes, offset: 0, is_fetching: false, request: Vec::new() };
-        consumer.offset = consumer.list_offset(if at_end { LATEST } else { EARLIEST })?;
-        Ok(consumer)
-    }
-
-    fn list_offset(&mut self, timestamp: i64) -> Result<i64, DriverError> {
-        let out = &mut self.request;
-        wire::begin_request(out, wire::LIST_OFFSETS);
-        out.put_i32(-1); // Not a replica.
-        wire::put_partition(out, self.link.topic);
-        out.put_i64(timestamp);
-        wire::end_request(out);
-        self.link.call(out, |mut response| {
-            response.partition()?;
-            let _timestamp = response.int::<8>()?;
-            response.int::<8>()
-        })
+        let mut link = Link::new(bootstrap, topic);
+        let offset = list_offset(&mut link, if at_end { LATEST } else { EARLIEST })?;
+        Ok(LightConsumer { link, fetch_bytes: config.fetch_bytes, offset, is_fetching: false, request: Vec::new() })
     }
 
     /// Sends a fetch unless one is in flight, and delivers its records if they arrive within `wait`.
     fn try_fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(&[u8])) -> Result<usize, Failure> {
         if !self.is_fetching {
             let out = &mut self.request;
-            wire::begin_request(out, wire::FETCH);
-            // The replica id, the longest wait, and the smallest and largest size of the response.
-            [-1, FETCH_WAIT_MS, 1, self.fetch_bytes].into_iter().for_each(|field| out.put_i32(field));
-            out.put_u8(0); // Read uncommitted.
+            wire::begin_request(out, FETCH);
+            out.put_i32(NOT_A_REPLICA);
+            out.put_i32(FETCH_WAIT_MS);
+            out.put_i32(FETCH_BYTES_MIN);
+            out.put_i32(self.fetch_bytes);
+            out.put_u8(READ_UNCOMMITTED);
             wire::put_partition(out, self.link.topic);
             out.put_i64(self.offset);
             out.put_i32(self.fetch_bytes);
@@ -71,6 +63,7 @@ impl<'a> LightConsumer<'a> {
             self.link.connect()?.write_all(out)?;
             self.is_fetching = true;
         }
+
         let socket = self.link.connect()?;
         socket.receive(wait)?;
         let Some(delivered) = take_response(socket, |response| deliver(response, &mut self.offset, sink)) else {
@@ -85,10 +78,12 @@ impl<'a> LightConsumer<'a> {
 fn deliver(mut response: Reader<'_>, offset: &mut i64, sink: &mut dyn FnMut(&[u8])) -> Result<usize, Failure> {
     let _throttle_ms = response.int::<4>()?;
     response.partition()?;
-    let _watermarks = response.bytes(16)?;
+    let _high_watermark = response.int::<8>()?;
+    let _last_stable_offset = response.int::<8>()?;
     let aborted_transactions = response.int::<4>()?;
-    response.bytes(16 * aborted_transactions)?;
+    response.bytes(ABORTED_TRANSACTION_BYTES * aborted_transactions)?;
     let length = response.int::<4>()?;
+
     let mut count = 0;
     // Kafka cuts the last batch off at the size limit. The next fetch returns it again.
     for (header, batch) in batches(response.bytes(length)?) {
@@ -106,12 +101,13 @@ fn deliver(mut response: Reader<'_>, offset: &mut i64, sink: &mut dyn FnMut(&[u8
 /// Checks a batch's CRC, and passes the offset delta and the value of each record to `sink`.
 pub(super) fn read_batch(batch: &[u8], mut sink: impl FnMut(i64, &[u8])) -> Result<(), Failure> {
     let mut fields = Reader(&batch[CRC_AT..]);
-    if fields.int::<4>()? as u32 != crc_fast::crc32_iscsi(&batch[CRC_END..]) {
+    if fields.int::<4>()? as u32 != crc_fast::crc32_iscsi(&batch[ATTRIBUTES_AT..]) {
         return Err(Failure::Invalid("a record batch has a checksum mismatch"));
     }
-    if fields.int::<2>()? & UNSUPPORTED_ATTRIBUTES != 0 {
+    if fields.int::<2>()? & (CODEC_BITS | CONTROL_BIT) != 0 {
         return Err(Failure::Invalid("a record batch is compressed or transactional; use a variant without `light`"));
     }
+
     let mut records = Reader(&batch[HEADER_BYTES..]);
     while !records.0.is_empty() {
         let length = records.varint()?;
@@ -135,9 +131,9 @@ impl Consumer for LightConsumer<'_> {
             match self.try_fetch(deadline.saturating_duration_since(Instant::now()), sink) {
                 Ok(0) => {}
                 Ok(count) => return Ok(count),
-                Err(failure @ Failure::Code(OFFSET_OUT_OF_RANGE)) => {
+                Err(failure @ Failure::Code(ResponseError::OffsetOutOfRange)) => {
                     // Retention has overtaken this consumer, unless the offset is beyond the end of the log.
-                    let start = self.list_offset(EARLIEST)?;
+                    let start = list_offset(&mut self.link, EARLIEST)?;
                     if start <= self.offset {
                         self.link.fail(&failure)?;
                     }
@@ -173,7 +169,8 @@ mod tests {
             response.put_bytes(0, 2 + 16 + 4);
             response.put_i32(records.len() as i32);
             response.put_slice(records);
-            let (mut offset, mut values) = (11, Vec::new());
+            let mut offset = 11;
+            let mut values = Vec::new();
             deliver(Reader(&response), &mut offset, &mut |value| values.extend_from_slice(value))
                 .map(|_| (offset, values))
         };

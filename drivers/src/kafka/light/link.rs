@@ -2,11 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::BufMut;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::{ApiKey, MetadataRequest, MetadataResponse};
+use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion};
 
-use super::wire::{Failure, METADATA, Reader, begin_request, end_request, put_string};
+use super::untimed::{self, only, topic_name};
+use super::wire::{Api, Failure, LENGTH_BYTES, Reader, check};
 use crate::DriverError;
 use crate::protocol::socket::Socket;
+
+const METADATA: Api = Api { key: ApiKey::Metadata, version: 4 };
 
 /// How long requests are retried without any success.
 const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
@@ -43,24 +49,24 @@ impl<'a> Link<'a> {
     fn find_leader(&mut self) -> Result<String, Failure> {
         let address = self.bootstrap.split(',').cycle().nth(self.lookups).unwrap_or_default();
         self.lookups += 1;
-        let mut request = Vec::new();
-        begin_request(&mut request, METADATA);
-        request.put_i32(1);
-        put_string(&mut request, self.topic);
-        request.put_u8(0); // Do not create the topic.
-        end_request(&mut request);
-        call(&mut Socket::connect(address.trim())?, &request, leader_address)
+
+        let topic = MetadataRequestTopic::default().with_name(Some(topic_name(self.topic)));
+        let request = MetadataRequest::default().with_topics(Some(vec![topic])).with_allow_auto_topic_creation(false);
+        leader_address(&request_once(&mut Socket::connect(address.trim())?, METADATA, &request)?)
     }
 
-    /// Sends a request to the leader and waits for the response, with retries. No other request may be in flight.
-    pub(super) fn call<T>(
+    /// Sends an untimed request to the leader, and retries it until `interpret` accepts the response. No other request
+    /// may be in flight.
+    pub(super) fn request<R: Decodable + HeaderVersion, T>(
         &mut self,
-        request: &[u8],
-        mut parse: impl FnMut(Reader<'_>) -> Result<T, Failure>,
+        api: Api,
+        request: &(impl Encodable + HeaderVersion),
+        mut interpret: impl FnMut(&R) -> Result<T, Failure>,
     ) -> Result<T, DriverError> {
         loop {
             std::thread::sleep(self.retry_at.saturating_duration_since(Instant::now()));
-            match self.connect().and_then(|socket| call(socket, request, &mut parse)) {
+            let response = self.connect().and_then(|socket| request_once(socket, api, request));
+            match response.and_then(|response| interpret(&response)) {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => self.fail(&failure)?,
             }
@@ -85,7 +91,16 @@ impl<'a> Link<'a> {
     }
 }
 
-/// Sends a request and waits for the response, without retries.
+/// Sends an untimed request and waits for the response, without retries.
+pub(super) fn request_once<R: Decodable + HeaderVersion>(
+    socket: &mut Socket,
+    api: Api,
+    request: &(impl Encodable + HeaderVersion),
+) -> Result<R, Failure> {
+    call(socket, &untimed::encode(api, request), |response| untimed::decode(api, response))
+}
+
+/// Sends an encoded request and waits for the response, without retries.
 pub(super) fn call<T>(
     socket: &mut Socket,
     request: &[u8],
@@ -100,29 +115,24 @@ pub(super) fn take_response<T>(
     socket: &mut Socket,
     parse: impl FnOnce(Reader<'_>) -> Result<T, Failure>,
 ) -> Option<Result<T, Failure>> {
-    let (length, rest) = socket.received().split_first_chunk()?;
+    let (length, rest) = socket.received().split_first_chunk::<LENGTH_BYTES>()?;
     let length = u32::from_be_bytes(*length) as usize;
     let mut response = Reader(rest.get(..length)?);
-    let parsed = response.bytes(4).and_then(|_correlation_id| parse(response));
-    socket.take(4 + length);
+    let parsed = response.int::<4>().and_then(|_correlation_id| parse(response));
+    socket.take(LENGTH_BYTES + length);
     Some(parsed)
 }
 
 /// Returns the `host:port` of the leader in a `Metadata` response for one topic.
-fn leader_address(mut response: Reader<'_>) -> Result<String, Failure> {
-    let _throttle_ms = response.int::<4>()?;
-    let mut brokers = Vec::new();
-    for _ in 0..response.int::<4>()? {
-        brokers.push((response.int::<4>()?, String::from_utf8_lossy(response.string()?), response.int::<4>()?));
-        let _rack = response.string()?;
-    }
-    let (_cluster_id, _controller, _topics) = (response.string()?, response.int::<4>()?, response.int::<4>()?);
-    response.code()?;
-    let (_name, _is_internal) = (response.string()?, response.int::<1>()?);
-    if response.int::<4>()? > 1 {
+fn leader_address(response: &MetadataResponse) -> Result<String, Failure> {
+    let topic = only(&response.topics)?;
+    check(topic.error_code)?;
+    if topic.partitions.len() > 1 {
         return Err(Failure::Invalid("the topic has several partitions; use a variant without `light`"));
     }
-    let (_code, _index, leader) = (response.int::<2>()?, response.int::<4>()?, response.int::<4>()?);
-    let (_, host, port) = brokers.iter().find(|(id, ..)| *id == leader).ok_or(Failure::LEADER_NOT_AVAILABLE)?;
-    Ok(format!("{host}:{port}"))
+
+    let leader_id = only(&topic.partitions)?.leader_id;
+    let leader = response.brokers.iter().find(|broker| broker.node_id == leader_id);
+    let leader = leader.ok_or(Failure::Code(ResponseError::LeaderNotAvailable))?;
+    Ok(format!("{}:{}", leader.host, leader.port))
 }

@@ -5,30 +5,36 @@
 //! sends the same requests to every broker, and supports topics of one partition with uncompressed batches. librdkafka
 //! still creates and deletes the topics.
 //!
+//! `Produce`, `Fetch` and `ShareFetch` are timed, so they are written by hand and allocate nothing once their buffers
+//! have grown. All other requests use `kafka-protocol`.
+//!
 //! ```text
-//! link.rs  the connection to a topic's leader     producer.rs  idempotent, pipelined `Produce`
-//! wire.rs  the protocol's primitive types         consumer.rs  `ListOffsets` and `Fetch`
-//! codecs.rs  checks the codec of batches that librdkafka wrote
-//! share.rs  a member of a share group
-//! tiering.rs  asks which records are still on the broker's disk
+//! link.rs     the connection to a topic's leader    producer.rs    idempotent, pipelined `Produce`
+//! wire.rs     primitive types and error codes       consumer.rs    `Fetch`
+//! untimed.rs  requests through `kafka-protocol`     share.rs       `ShareFetch` and `ShareAcknowledge`
+//! offsets.rs  `ListOffsets`                         membership.rs  joins and configures a share group
+//! codecs.rs   checks the codec of batches that librdkafka wrote
 //! ```
 //! The messages are specified at <https://kafka.apache.org/protocol>.
 
 mod codecs;
 mod consumer;
 mod link;
+mod membership;
+mod offsets;
 mod producer;
 mod share;
-mod tiering;
+mod untimed;
 mod wire;
 
 use std::time::Duration;
 
 pub(super) use self::codecs::count_compressed;
 pub(super) use self::consumer::LightConsumer;
+pub(super) use self::membership::configure_share_group;
+pub(super) use self::offsets::earliest_local;
 pub(super) use self::producer::LightProducer;
-pub(super) use self::share::{ShareConsumer, ShareFetch, configure_share_group};
-pub(super) use self::tiering::earliest_local;
+pub(super) use self::share::{ShareConsumer, ShareFetch};
 
 /// The client's settings.
 #[derive(Debug, Clone, Copy)]

@@ -10,30 +10,49 @@ use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::BufMut;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::{ApiKey, InitProducerIdRequest, InitProducerIdResponse};
 use walrus_common::records::kafka::HEADER_BYTES;
 
 use super::Config;
 use super::link::{Link, take_response};
-use super::wire::{self, CRC_AT, CRC_END, Failure, put_varint, varint_bytes};
+use super::wire::batch::{ATTRIBUTES_AT, CRC_AT, LAST_OFFSET_DELTA_AT, LEADER_EPOCH_AT, LENGTH_AT, RECORD_COUNT_AT};
+use super::wire::{self, Api, Failure, check, put_varint, set_u32, varint_bytes};
 use crate::protocol::socket::{self, Socket};
 use crate::sequence_ranges::SequenceRanges;
 use crate::{Ack, DriverError, Prebuilder, Producer};
 
+const PRODUCE: Api = Api { key: ApiKey::Produce, version: 5 };
+const INIT_PRODUCER_ID: Api = Api { key: ApiKey::InitProducerId, version: 0 };
+
 /// A broker recognizes duplicates only among a producer's last five batches.
 const IN_FLIGHT_MAX: usize = 5;
-/// The most bytes that [`Batch::push`] adds to a value: three varints and four single bytes.
-const RECORD_FRAMING_BYTES_MAX: usize = 19;
+/// Size of a record's attributes, time delta, null key and number of headers.
+const RECORD_FIXED_BYTES: usize = 4;
+/// The most bytes that [`Batch::push`] adds to a value. Each of its three varints takes up to five.
+const RECORD_FRAMING_BYTES_MAX: usize = RECORD_FIXED_BYTES + 3 * 5;
 /// How long the broker may wait for its replicas.
 const TIMEOUT_MS: i32 = 30_000;
-/// The error for a duplicate whose offset the broker no longer knows.
-const DUPLICATE_SEQUENCE_NUMBER: i16 = 46;
+const ACKS_ALL: i16 = -1;
+const NO_TRANSACTIONAL_ID: i16 = -1;
+const NO_LEADER_EPOCH: i32 = -1;
+/// The version of the batch format.
+const MAGIC: u8 = 2;
+/// A length of -1 as a zigzag varint.
+const NULL_KEY: u8 = 1;
+
+/// What the broker has assigned to an idempotent producer.
+#[derive(Clone, Copy)]
+struct Identity {
+    producer_id: i64,
+    epoch: i16,
+}
 
 pub(crate) struct LightProducer<'a> {
     bootstrap: &'a str,
     topics: &'a [String],
     config: Config,
-    /// The producer id and epoch, as they appear in a batch.
-    identity: [u8; 10],
+    identity: Identity,
     /// The topics that this producer has written to, by index.
     partitions: BTreeMap<usize, Partition<'a>>,
     /// The sockets of `partitions`, kept so that a poll allocates nothing.
@@ -68,25 +87,34 @@ struct Batch {
 }
 
 impl Batch {
-    fn open(&mut self, topic: &str, identity: &[u8], first_sequence: i32, linger: Duration) {
+    /// Writes the request up to the first record. [`Batch::seal`] fills in the fields that depend on the records.
+    fn open(&mut self, topic: &str, identity: Identity, first_sequence: i32, linger: Duration) {
         let out = &mut self.request;
-        wire::begin_request(out, wire::PRODUCE);
-        out.put_i16(-1); // No transactional id.
-        out.put_i16(-1); // acks=all
+        wire::begin_request(out, PRODUCE);
+        out.put_i16(NO_TRANSACTIONAL_ID);
+        out.put_i16(ACKS_ALL);
         out.put_i32(TIMEOUT_MS);
         wire::put_partition(out, topic);
-        out.put_i32(0);
-        (self.start, self.count, self.open_until) = (out.len(), 0, Some(Instant::now() + linger));
+        out.put_u32(0); // The size of the batch.
+
+        self.start = out.len();
+        self.count = 0;
+        self.open_until = Some(Instant::now() + linger);
+
         let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
-        out.put_bytes(0, 12); // Base offset and length.
-        out.put_i32(-1); // No leader epoch.
-        out.put_u8(2); // Format version.
-        out.put_bytes(0, 10); // Checksum, attributes and last offset delta.
-        out.put_i64(now_ms);
-        out.put_i64(now_ms);
-        out.put_slice(identity);
+        out.put_i64(0); // The base offset, which the broker assigns.
+        out.put_u32(0); // The length.
+        out.put_i32(NO_LEADER_EPOCH);
+        out.put_u8(MAGIC);
+        out.put_u32(0); // The checksum.
+        out.put_i16(0); // No attributes.
+        out.put_u32(0); // The last offset delta.
+        out.put_i64(now_ms); // The first timestamp.
+        out.put_i64(now_ms); // The largest timestamp.
+        out.put_i64(identity.producer_id);
+        out.put_i16(identity.epoch);
         out.put_i32(first_sequence);
-        out.put_i32(0);
+        out.put_u32(0); // The number of records.
         debug_assert_eq!(out.len() - self.start, HEADER_BYTES);
     }
 
@@ -96,10 +124,10 @@ impl Batch {
 
     fn push(&mut self, sequence_number: u64, value: &[u8]) {
         let out = &mut self.request;
-        put_varint(out, 4 + varint_bytes(self.count) + varint_bytes(value.len()) + value.len());
+        put_varint(out, RECORD_FIXED_BYTES + varint_bytes(self.count) + varint_bytes(value.len()) + value.len());
         out.extend_from_slice(&[0, 0]); // Attributes and time delta.
         put_varint(out, self.count);
-        out.push(1); // A null key.
+        out.push(NULL_KEY);
         put_varint(out, value.len());
         out.extend_from_slice(value);
         out.push(0); // No headers.
@@ -112,14 +140,14 @@ impl Batch {
         if self.open_until.take().is_none() {
             return;
         }
-        let (start, bytes) = (self.start, self.request.len() - self.start);
-        for (at, value) in
-            [(start - 4, bytes), (start + 8, bytes - 12), (start + 23, self.count - 1), (start + 57, self.count)]
-        {
-            self.request[at..at + 4].copy_from_slice(&(value as u32).to_be_bytes());
-        }
-        let crc = crc_fast::crc32_iscsi(&self.request[start + CRC_END..]);
-        self.request[start + CRC_AT..start + CRC_END].copy_from_slice(&crc.to_be_bytes());
+
+        let (before, batch) = self.request.split_at_mut(self.start);
+        set_u32(batch, LENGTH_AT, (batch.len() - LEADER_EPOCH_AT) as u32);
+        set_u32(batch, LAST_OFFSET_DELTA_AT, self.count as u32 - 1);
+        set_u32(batch, RECORD_COUNT_AT, self.count as u32);
+        set_u32(batch, CRC_AT, crc_fast::crc32_iscsi(&batch[ATTRIBUTES_AT..]));
+
+        set_u32(before, self.start - size_of::<u32>(), batch.len() as u32);
         wire::end_request(&mut self.request);
     }
 }
@@ -156,14 +184,16 @@ impl<'a> Partition<'a> {
             let socket = self.link.socket.as_mut();
             if let Some(outcome) = socket.and_then(|socket| take_response(socket, |mut response| response.partition()))
             {
-                if !matches!(outcome, Err(Failure::Code(DUPLICATE_SEQUENCE_NUMBER))) {
+                // This error reports a duplicate whose offset the broker no longer knows.
+                if !matches!(outcome, Err(Failure::Code(ResponseError::DuplicateSequenceNumber))) {
                     outcome?;
                 }
                 let batch = self.queue.pop_front().filter(|_| self.in_flight > 0);
                 let mut batch = batch.ok_or(Failure::Invalid("the broker sent a response without a request"))?;
                 batch.sequences.complete(true, acks);
                 self.spare.push(batch);
-                (self.in_flight, self.in_flight_max) = (self.in_flight - 1, IN_FLIGHT_MAX);
+                self.in_flight -= 1;
+                self.in_flight_max = IN_FLIGHT_MAX;
                 self.link.succeed();
             } else if self.next_send().is_some_and(|at| at <= Instant::now()) {
                 let socket = self.link.connect()?;
@@ -180,7 +210,8 @@ impl<'a> Partition<'a> {
     /// Prepares to send all unacknowledged batches again if `result` is a failure.
     fn recover(&mut self, result: Result<(), Failure>) -> Result<(), DriverError> {
         let Err(failure) = result else { return Ok(()) };
-        (self.in_flight, self.in_flight_max) = (0, 1);
+        self.in_flight = 0;
+        self.in_flight_max = 1;
         self.link.fail(&failure)
     }
 
@@ -199,20 +230,23 @@ impl<'a> LightProducer<'a> {
         topics: &'a [String],
         config: Config,
     ) -> Result<LightProducer<'a>, DriverError> {
-        let mut request = Vec::new();
-        wire::begin_request(&mut request, wire::INIT_PRODUCER_ID);
-        request.put_i16(-1); // No transactional id.
-        request.put_i32(TIMEOUT_MS);
-        wire::end_request(&mut request);
-        let identity = Link::new(bootstrap, &topics[0]).call(&request, |mut response| {
-            let _throttle_ms = response.int::<4>()?;
-            response.code()?;
-            let mut identity = [0; 10];
-            identity.copy_from_slice(response.bytes(10)?);
-            Ok(identity)
-        })?;
-        let (partitions, descriptors, acks) = Default::default();
-        Ok(LightProducer { bootstrap, topics, config, identity, partitions, descriptors, acks })
+        let request =
+            InitProducerIdRequest::default().with_transactional_id(None).with_transaction_timeout_ms(TIMEOUT_MS);
+        let assigned = |response: &InitProducerIdResponse| {
+            check(response.error_code)?;
+            Ok(Identity { producer_id: response.producer_id.0, epoch: response.producer_epoch })
+        };
+        let identity = Link::new(bootstrap, &topics[0]).request(INIT_PRODUCER_ID, &request, assigned)?;
+
+        Ok(LightProducer {
+            bootstrap,
+            topics,
+            config,
+            identity,
+            partitions: BTreeMap::new(),
+            descriptors: Vec::new(),
+            acks: Vec::new(),
+        })
     }
 }
 
@@ -230,7 +264,7 @@ impl Producer for LightProducer<'_> {
             partition.flush(&mut self.acks)?;
         }
         let mut batch = partition.spare.pop().unwrap_or_default();
-        batch.open(partition.link.topic, &self.identity, sequence, self.config.linger);
+        batch.open(partition.link.topic, self.identity, sequence, self.config.linger);
         batch.push(sequence_number, record);
         partition.queue.push_back(batch);
         Ok(())
@@ -290,7 +324,7 @@ impl Prebuilder for LightProducer<'_> {
         }
         let request = Vec::with_capacity(self.config.batch_bytes + RECORD_FRAMING_BYTES_MAX);
         let mut batch = Batch { request, ..Batch::default() };
-        batch.open(partition.link.topic, &self.identity, sequence, Duration::ZERO);
+        batch.open(partition.link.topic, self.identity, sequence, Duration::ZERO);
         batch.push(sequence_number, record);
         partition.prebuilt.push_back(batch);
         true

@@ -3,36 +3,30 @@
 //! It sends what Kafka's Java client sends in implicit mode: each `ShareFetch` accepts the records of the previous one,
 //! and a `ShareAcknowledge` accepts the last ones and closes the share session. Heartbeats have their own connection.
 
-use std::hash::{BuildHasher, RandomState};
 use std::ops::RangeInclusive;
-use std::time::{Duration, Instant};
 
 use bytes::BufMut;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::share_acknowledge_request::{
+    AcknowledgePartition, AcknowledgeTopic, AcknowledgementBatch,
+};
+use kafka_protocol::messages::{ApiKey, GroupId, ShareAcknowledgeRequest, ShareAcknowledgeResponse};
 use walrus_common::records::kafka::batches;
 
-use super::consumer::{FETCH_WAIT_MS, read_batch};
-use super::link::{Link, call};
-use super::wire::{self, Failure, NO_TAGS, Reader, put_compact_length, put_compact_string};
+use super::consumer::{FETCH_BYTES_MIN, FETCH_WAIT_MS, read_batch};
+use super::link::{Link, call, request_once};
+use super::membership::{FINAL_EPOCH, INITIAL_EPOCH, Membership};
+use super::untimed::text;
+use super::wire::{self, Api, Failure, NO_TAGS, PARTITION, Reader, check, put_compact_length, put_compact_string};
 use crate::{DriverError, QueueWorker};
 
-const FIND_COORDINATOR: (i16, i16) = (10, 0);
-const INCREMENTAL_ALTER_CONFIGS: (i16, i16) = (44, 0);
-const SHARE_GROUP_HEARTBEAT: (i16, i16) = (76, 1);
 /// Version 2 has the acquire mode (KIP-1206).
-const SHARE_FETCH: (i16, i16) = (78, 2);
-const SHARE_ACKNOWLEDGE: (i16, i16) = (79, 2);
+const SHARE_FETCH: Api = Api { key: ApiKey::ShareFetch, version: 2 };
+const SHARE_ACKNOWLEDGE: Api = Api { key: ApiKey::ShareAcknowledge, version: 2 };
 
-const GROUP_RESOURCE: u8 = 32;
-const ACCEPT: u8 = 1;
-const NULL: u8 = 0;
-/// The epoch with which a member leaves its group, or closes its share session.
-const FINAL_EPOCH: i32 = -1;
-/// The member no longer held a record that it acknowledged.
-const INVALID_RECORD_STATE: i16 = 121;
-
-const ASSIGNMENT_TIMEOUT: Duration = Duration::from_mins(1);
-/// The heartbeat interval until the member has its assignment. The broker's interval would delay each run by 5 s.
-const JOINING_INTERVAL: Duration = Duration::from_millis(100);
+/// The acknowledgement type of a record that has been processed.
+const ACCEPT: i8 = 1;
+const TOPIC_ID_BYTES: i64 = 16;
 
 /// What each `ShareFetch` asks for.
 #[derive(Debug, Clone, Copy)]
@@ -43,49 +37,10 @@ pub(in crate::kafka) struct ShareFetch {
     pub(in crate::kafka) has_record_limit: bool,
 }
 
-/// Makes the topic's share group start at the log start offset, and hold at most `locks` records at a time.
-pub(in crate::kafka) fn configure_share_group(bootstrap: &str, topic: &str, locks: u64) -> Result<(), DriverError> {
-    let settings = [("share.auto.offset.reset", "earliest"), ("share.partition.max.record.locks", &locks.to_string())];
-    let mut out = Vec::new();
-    wire::begin_request(&mut out, INCREMENTAL_ALTER_CONFIGS);
-    out.put_i32(1);
-    out.put_u8(GROUP_RESOURCE);
-    wire::put_string(&mut out, topic);
-    out.put_i32(settings.len() as i32);
-    for (name, value) in settings {
-        wire::put_string(&mut out, name);
-        out.put_u8(0); // Set.
-        wire::put_string(&mut out, value);
-    }
-    out.put_u8(0); // Not only a validation.
-    wire::end_request(&mut out);
-    coordinator(bootstrap, topic)?.call(&out, |mut response| {
-        let _throttle_ms = response.int::<4>()?;
-        let _resources = response.int::<4>()?;
-        response.code()
-    })
-}
-
-/// Connects to the group's coordinator. That is the only broker, but it creates its internal topic when it is asked.
-fn coordinator<'a>(bootstrap: &'a str, topic: &'a str) -> Result<Link<'a>, DriverError> {
-    let mut out = Vec::new();
-    wire::begin_request(&mut out, FIND_COORDINATOR);
-    wire::put_string(&mut out, topic);
-    wire::end_request(&mut out);
-    let mut link = Link::new(bootstrap, topic);
-    link.call(&out, |mut response| response.code())?;
-    Ok(link)
-}
-
 pub(crate) struct ShareConsumer<'a> {
-    coordinator: Link<'a>,
+    membership: Membership<'a>,
     leader: Link<'a>,
     fetch: ShareFetch,
-    member_id: String,
-    member_epoch: i32,
-    heartbeat_at: Instant,
-    /// Empty until the partition is assigned.
-    topic_id: Vec<u8>,
     session_epoch: i32,
     /// The records that the next request accepts.
     held: Vec<Acquired>,
@@ -101,127 +56,106 @@ struct Acquired {
 impl<'a> ShareConsumer<'a> {
     /// Joins the group, and waits until the partition is assigned.
     pub(in crate::kafka) fn join(bootstrap: &'a str, topic: &'a str, fetch: ShareFetch) -> Result<Self, DriverError> {
-        let mut consumer = ShareConsumer {
-            coordinator: coordinator(bootstrap, topic)?,
-            leader: Link::new(bootstrap, topic),
+        let membership = Membership::join(bootstrap, topic)?;
+        let mut leader = Link::new(bootstrap, topic);
+        leader.connect().map_err(|failure| failure.on_topic(topic))?;
+        Ok(ShareConsumer {
+            membership,
+            leader,
             fetch,
-            // It has the form of a UUID in base64, as the ids of Kafka's clients do.
-            member_id: format!("light{:016x}A", RandomState::new().hash_one(topic)),
-            member_epoch: 0,
-            heartbeat_at: Instant::now(),
-            topic_id: Vec::new(),
-            session_epoch: 0,
+            session_epoch: INITIAL_EPOCH,
             held: Vec::new(),
             request: Vec::new(),
-        };
-        let deadline = Instant::now() + ASSIGNMENT_TIMEOUT;
-        consumer.heartbeat()?;
-        while consumer.topic_id.is_empty() {
-            if Instant::now() >= deadline {
-                return Err(DriverError::System(format!("{topic} was not assigned within {ASSIGNMENT_TIMEOUT:?}")));
-            }
-            std::thread::sleep(JOINING_INTERVAL);
-            consumer.heartbeat()?;
-        }
-        consumer.leader.connect().map_err(|failure| failure.on_topic(topic))?;
-        Ok(consumer)
-    }
-
-    /// Starts a request with the fields that all three APIs begin with.
-    fn begin_request(&mut self, api: (i16, i16), epoch: i32) {
-        let out = &mut self.request;
-        wire::begin_request(out, api);
-        out.put_u8(NO_TAGS);
-        put_compact_string(out, self.leader.topic);
-        put_compact_string(out, &self.member_id);
-        out.put_i32(epoch);
-    }
-
-    fn end_request(&mut self) {
-        self.request.put_u8(NO_TAGS);
-        wire::end_request(&mut self.request);
-    }
-
-    fn heartbeat(&mut self) -> Result<(), DriverError> {
-        self.begin_request(SHARE_GROUP_HEARTBEAT, self.member_epoch);
-        self.request.put_u8(NULL); // No rack.
-        if self.member_epoch == 0 {
-            put_compact_length(&mut self.request, 1);
-            put_compact_string(&mut self.request, self.leader.topic);
-        } else {
-            self.request.put_u8(NULL); // The same subscription.
-        }
-        self.end_request();
-        self.coordinator.call(&self.request, |mut response| {
-            read_header(&mut response)?;
-            let _member_id = response.compact_bytes()?;
-            self.member_epoch = response.int::<4>()? as i32;
-            self.heartbeat_at = Instant::now() + Duration::from_millis(response.int::<4>()? as u64);
-            let has_assignment = response.int::<1>()? > 0;
-            if has_assignment && response.compact_length()? > 0 {
-                self.topic_id = response.bytes(16)?.to_vec();
-            }
-            Ok(())
         })
     }
 
-    /// Appends a list of the one partition, which accepts all held records.
-    fn put_acknowledgements(&mut self) {
+    /// Replaces `request` with a `ShareFetch` that accepts all held records.
+    fn encode_fetch(&mut self) {
         let out = &mut self.request;
-        put_compact_length(out, 1);
-        out.put_slice(&self.topic_id);
-        put_compact_length(out, 1);
-        out.put_i32(0);
-        let runs = || self.held.chunk_by(|before, after| before.offsets.end() + 1 == *after.offsets.start());
-        put_compact_length(out, runs().count());
-        for run in runs() {
-            out.put_i64(*run[0].offsets.start());
-            out.put_i64(*run[run.len() - 1].offsets.end());
-            // One type stands for the whole run, which spares Kafka a state for each offset.
-            put_compact_length(out, 1);
-            out.put_u8(ACCEPT);
+        wire::begin_request(out, SHARE_FETCH);
+        out.put_u8(NO_TAGS);
+        put_compact_string(out, self.leader.topic); // The group.
+        put_compact_string(out, &self.membership.member_id);
+        out.put_i32(self.session_epoch);
+        out.put_i32(FETCH_WAIT_MS);
+        out.put_i32(FETCH_BYTES_MIN);
+        out.put_i32(self.fetch.bytes);
+        out.put_u32(self.fetch.records);
+        out.put_u32(self.fetch.records); // The records that are acknowledged together.
+        out.put_u8(self.fetch.has_record_limit.into());
+        out.put_u8(0); // No lock is renewed.
+
+        put_compact_length(out, 1); // The number of topics.
+        out.put_slice(self.membership.assignment.topic_id.as_bytes());
+        put_compact_length(out, 1); // The number of partitions.
+        out.put_i32(PARTITION);
+        put_compact_length(out, runs(&self.held).count());
+        for run in runs(&self.held) {
+            out.put_i64(*run.start());
+            out.put_i64(*run.end());
+            put_compact_length(out, 1); // The number of acknowledgement types.
+            out.put_i8(ACCEPT);
             out.put_u8(NO_TAGS);
         }
         out.put_bytes(NO_TAGS, 2); // Those of the partition and the topic.
+
+        put_compact_length(out, 0); // No forgotten topics.
+        out.put_u8(NO_TAGS);
+        wire::end_request(out);
+    }
+
+    /// Accepts all held records, and closes the share session. Returns true if the broker confirmed the former.
+    fn close_session(&mut self) -> Result<bool, Failure> {
+        let accept = |run: RangeInclusive<i64>| {
+            AcknowledgementBatch::default()
+                .with_first_offset(*run.start())
+                .with_last_offset(*run.end())
+                .with_acknowledge_types(vec![ACCEPT])
+        };
+        let partition = AcknowledgePartition::default()
+            .with_partition_index(PARTITION)
+            .with_acknowledgement_batches(runs(&self.held).map(accept).collect());
+        let topic = AcknowledgeTopic::default()
+            .with_topic_id(self.membership.assignment.topic_id)
+            .with_partitions(vec![partition]);
+        let request = ShareAcknowledgeRequest::default()
+            .with_group_id(Some(GroupId(text(self.leader.topic))))
+            .with_member_id(Some(text(&self.membership.member_id)))
+            .with_share_session_epoch(FINAL_EPOCH)
+            .with_topics(vec![topic]);
+
+        let response: ShareAcknowledgeResponse = request_once(self.leader.connect()?, SHARE_ACKNOWLEDGE, &request)?;
+        check(response.error_code)?;
+        match response.responses.first().and_then(|topic| topic.partitions.first()) {
+            Some(partition) => is_accepted(check(partition.error_code)),
+            None => Ok(false),
+        }
     }
 }
 
 // Requests to the leader are not retried. After a lost response it would be unknown which records were accepted.
 impl QueueWorker for ShareConsumer<'_> {
     fn poll(&mut self, sink: &mut dyn FnMut(u16, &[u8])) -> Result<bool, DriverError> {
-        if Instant::now() >= self.heartbeat_at {
-            self.heartbeat()?;
-        }
-        self.begin_request(SHARE_FETCH, self.session_epoch);
+        self.membership.heartbeat_if_due()?;
+        self.encode_fetch();
         self.session_epoch += 1;
-        let out = &mut self.request;
-        out.put_i32(FETCH_WAIT_MS);
-        out.put_i32(1); // The smallest response.
-        out.put_i32(self.fetch.bytes);
-        out.put_u32(self.fetch.records);
-        out.put_u32(self.fetch.records); // The records that are acknowledged together.
-        out.put_u8(self.fetch.has_record_limit.into());
-        out.put_u8(0); // No lock is renewed.
-        self.put_acknowledgements();
-        put_compact_length(&mut self.request, 0); // No forgotten topics.
-        self.end_request();
+
         let parse = |response: Reader<'_>| deliver(response, &mut self.held, sink);
         let outcome = self.leader.connect().and_then(|socket| call(socket, &self.request, parse));
         outcome.map_err(|failure| failure.on_topic(self.leader.topic))
     }
 
     fn close(&mut self) -> Result<bool, DriverError> {
-        self.begin_request(SHARE_ACKNOWLEDGE, FINAL_EPOCH);
-        self.request.put_u8(0); // No lock is renewed.
-        self.put_acknowledgements();
-        self.end_request();
-        let parse = |mut response: Reader<'_>| Ok(find_partition(&mut response)? && is_accepted(&mut response)?);
-        let outcome = self.leader.connect().and_then(|socket| call(socket, &self.request, parse));
-        let is_accepted = outcome.map_err(|failure| failure.on_topic(self.leader.topic))?;
-        self.member_epoch = FINAL_EPOCH;
-        self.heartbeat()?;
+        let is_accepted = self.close_session().map_err(|failure| failure.on_topic(self.leader.topic))?;
+        self.membership.leave()?;
         Ok(is_accepted)
     }
+}
+
+/// Joins adjacent ranges. One acknowledgement type stands for a whole run, which spares Kafka a state for each offset.
+fn runs(held: &[Acquired]) -> impl Iterator<Item = RangeInclusive<i64>> {
+    let runs = held.chunk_by(|before, after| before.offsets.end() + 1 == *after.offsets.start());
+    runs.map(|run| *run[0].offsets.start()..=*run[run.len() - 1].offsets.end())
 }
 
 /// Reads an error code and its message, and fails unless the code is 0.
@@ -231,20 +165,16 @@ fn read_error(response: &mut Reader<'_>) -> Result<(), Failure> {
     outcome
 }
 
-fn read_header(response: &mut Reader<'_>) -> Result<(), Failure> {
+/// Reads a `ShareFetch` response up to the partition's first error code. Returns false if it lists no partition.
+fn find_partition(response: &mut Reader<'_>) -> Result<bool, Failure> {
     response.skip_tags()?;
     let _throttle_ms = response.int::<4>()?;
-    read_error(response)
-}
-
-/// Reads a response of the leader up to the partition's first error code. Returns false if it lists no partition.
-fn find_partition(response: &mut Reader<'_>) -> Result<bool, Failure> {
-    read_header(response)?;
+    read_error(response)?;
     let _lock_timeout_ms = response.int::<4>()?;
     if response.compact_length()? < 1 {
         return Ok(false);
     }
-    let _topic_id = response.bytes(16)?;
+    let _topic_id = response.bytes(TOPIC_ID_BYTES)?;
     if response.compact_length()? < 1 {
         return Ok(false);
     }
@@ -252,10 +182,11 @@ fn find_partition(response: &mut Reader<'_>) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// Reads the outcome of the acknowledgements. Fails if the error leaves it open.
-fn is_accepted(response: &mut Reader<'_>) -> Result<bool, Failure> {
-    match read_error(response) {
-        Err(Failure::Code(INVALID_RECORD_STATE)) => Ok(false),
+/// Interprets the outcome of the acknowledgements. Fails if the error leaves it open.
+fn is_accepted(outcome: Result<(), Failure>) -> Result<bool, Failure> {
+    match outcome {
+        // The member no longer held a record that it acknowledged.
+        Err(Failure::Code(ResponseError::InvalidRecordState)) => Ok(false),
         outcome => outcome.map(|()| true),
     }
 }
@@ -273,15 +204,18 @@ fn deliver(
     }
     // A broker that has just restarted may not be ready. It then returns no records.
     read_error(&mut response).or_else(|failure| if failure.is_retriable() { Ok(()) } else { Err(failure) })?;
-    let is_accepted = is_accepted(&mut response)?;
-    let _leader = response.bytes(8)?;
+    let is_accepted = is_accepted(read_error(&mut response))?;
+    let _leader_id = response.int::<4>()?;
+    let _leader_epoch = response.int::<4>()?;
     response.skip_tags()?;
+
     let records = response.compact_bytes()?;
     for _ in 0..response.compact_length()? {
         let offsets = response.int::<8>()?..=response.int::<8>()?;
         held.push(Acquired { offsets, deliveries: response.int::<2>()? as u16 });
         response.skip_tags()?;
     }
+
     // The batches may include records that other members hold.
     for (header, batch) in batches(records) {
         read_batch(batch, |offset_delta, value| {
@@ -335,6 +269,7 @@ mod tests {
     #[test]
     fn an_acknowledgement_that_is_refused_does_not_count_and_one_that_timed_out_is_an_error() {
         let outcome = |code| deliver(Reader(&response(code)), &mut Vec::new(), &mut |_, _| {}).ok();
-        assert_eq!([0, INVALID_RECORD_STATE, 7].map(outcome), [Some(true), Some(false), None]);
+        let codes = [0, ResponseError::InvalidRecordState.code(), ResponseError::RequestTimedOut.code()];
+        assert_eq!(codes.map(outcome), [Some(true), Some(false), None]);
     }
 }

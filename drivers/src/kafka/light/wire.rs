@@ -1,20 +1,42 @@
 //! Encodes and decodes the primitive types of Kafka's protocol. The compact ones are those of KIP-482.
 
 use bytes::BufMut;
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::ApiKey;
 
 use crate::DriverError;
 
-/// API keys, each with a version that Kafka 1.0 to 4.x and Walrus support.
-pub(super) const PRODUCE: (i16, i16) = (0, 5);
-pub(super) const FETCH: (i16, i16) = (1, 4);
-pub(super) const LIST_OFFSETS: (i16, i16) = (2, 1);
-pub(super) const METADATA: (i16, i16) = (3, 4);
-pub(super) const INIT_PRODUCER_ID: (i16, i16) = (22, 0);
+/// An API, and the version in which the client sends it. Unless a comment says otherwise, Kafka 1.0 to 4.x and Walrus
+/// support that version.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Api {
+    pub(super) key: ApiKey,
+    pub(super) version: i16,
+}
 
-/// Positions in a record batch: its checksum, and the start of the bytes that the checksum covers.
-pub(super) const CRC_AT: usize = 17;
-pub(super) const CRC_END: usize = 21;
+/// Positions in a record batch (<https://kafka.apache.org/documentation/#recordbatch>).
+pub(super) mod batch {
+    /// The length counts the bytes from [`LEADER_EPOCH_AT`] on.
+    pub(crate) const LENGTH_AT: usize = 8;
+    pub(crate) const LEADER_EPOCH_AT: usize = 12;
+    /// The checksum covers the bytes from [`ATTRIBUTES_AT`] on.
+    pub(crate) const CRC_AT: usize = 17;
+    pub(crate) const ATTRIBUTES_AT: usize = 21;
+    pub(crate) const LAST_OFFSET_DELTA_AT: usize = 23;
+    pub(crate) const RECORD_COUNT_AT: usize = 57;
 
+    /// The bits of the attributes that name the codec, and the one that is set for a transaction marker.
+    pub(crate) const CODEC_BITS: i64 = 0b111;
+    pub(crate) const CONTROL_BIT: i64 = 1 << 5;
+}
+
+/// Size of the length before each request and response.
+pub(super) const LENGTH_BYTES: usize = 4;
+/// The only partition of each topic.
+pub(super) const PARTITION: i32 = 0;
+/// The replica id of a consumer.
+pub(super) const NOT_A_REPLICA: i32 = -1;
+const NO_ERROR: i16 = 0;
 /// An empty list of tagged fields.
 pub(super) const NO_TAGS: u8 = 0;
 
@@ -24,45 +46,78 @@ pub(super) enum Failure {
     /// The connection failed.
     #[error(transparent)]
     Connection(#[from] DriverError),
-    #[error("the broker returned Kafka error code {0}")]
-    Code(i16),
+    #[error("the broker returned {0} (Kafka error code {code})", code = .0.code())]
+    Code(ResponseError),
+    #[error("failed to decode the broker's {0:?} response: {1}")]
+    Undecodable(ApiKey, String),
     /// The response is malformed, or uses a feature that this client lacks.
     #[error("{0}")]
     Invalid(&'static str),
 }
 
 impl Failure {
-    pub(super) const LEADER_NOT_AVAILABLE: Failure = Failure::Code(5);
-
     /// Returns the error that ends the run.
     pub(super) fn on_topic(&self, topic: &str) -> DriverError {
         DriverError::System(format!("the light client failed on topic {topic}: {self}"))
     }
 
     /// Returns true if the request may succeed after a new lookup of the leader.
+    ///
+    /// Kafka counts more errors as retriable, such as `CorruptMessage`, but those must fail a benchmark at once.
     pub(super) fn is_retriable(&self) -> bool {
-        // Unknown partition, no or another leader, timeout, network error, coordinator not ready, too few replicas,
-        // storage error, stale leader epoch, and offset not yet available.
-        matches!(self, Failure::Connection(_) | Failure::Code(3 | 5..=9 | 13..=16 | 19 | 20 | 56 | 74 | 75 | 78))
+        matches!(
+            self,
+            Failure::Connection(_)
+                | Failure::Code(
+                    ResponseError::UnknownTopicOrPartition
+                        | ResponseError::LeaderNotAvailable
+                        | ResponseError::NotLeaderOrFollower
+                        | ResponseError::RequestTimedOut
+                        | ResponseError::BrokerNotAvailable
+                        | ResponseError::ReplicaNotAvailable
+                        | ResponseError::NetworkException
+                        | ResponseError::CoordinatorLoadInProgress
+                        | ResponseError::CoordinatorNotAvailable
+                        | ResponseError::NotCoordinator
+                        | ResponseError::NotEnoughReplicas
+                        | ResponseError::NotEnoughReplicasAfterAppend
+                        | ResponseError::KafkaStorageError
+                        | ResponseError::FencedLeaderEpoch
+                        | ResponseError::UnknownLeaderEpoch
+                        | ResponseError::OffsetNotAvailable
+                )
+        )
     }
 }
 
+/// Fails if `code` is an error. A success takes no call into `kafka-protocol`, which is built unoptimised.
+pub(super) fn check(code: i16) -> Result<(), Failure> {
+    if code == NO_ERROR {
+        return Ok(());
+    }
+    Err(Failure::Code(ResponseError::try_from_code(code).unwrap_or(ResponseError::Unknown(code))))
+}
+
 /// Replaces the contents of `out` with a request header. [`end_request`] fills in the length.
-pub(super) fn begin_request(out: &mut Vec<u8>, (key, version): (i16, i16)) {
+pub(super) fn begin_request(out: &mut Vec<u8>, api: Api) {
     out.clear();
-    out.put_i32(0);
-    out.put_i16(key);
-    out.put_i16(version);
+    out.put_bytes(0, LENGTH_BYTES);
+    out.put_i16(api.key as i16);
+    out.put_i16(api.version);
     out.put_i32(0); // Responses arrive in order, so they need no correlation id.
     put_string(out, "light");
 }
 
 pub(super) fn end_request(out: &mut [u8]) {
-    let bytes = out.len() as u32 - 4;
-    out[..4].copy_from_slice(&bytes.to_be_bytes());
+    set_u32(out, 0, (out.len() - LENGTH_BYTES) as u32);
 }
 
-pub(super) fn put_string(out: &mut Vec<u8>, text: &str) {
+/// Overwrites the field at a position.
+pub(super) fn set_u32(out: &mut [u8], position: usize, value: u32) {
+    (&mut out[position..]).put_u32(value);
+}
+
+fn put_string(out: &mut Vec<u8>, text: &str) {
     out.put_i16(text.len() as i16);
     out.put_slice(text.as_bytes());
 }
@@ -77,12 +132,12 @@ pub(super) fn put_compact_string(out: &mut Vec<u8>, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-/// Appends a list of one topic with partition 0, up to the partition's own fields.
+/// Appends a list of one topic with one partition, up to the partition's own fields.
 pub(super) fn put_partition(out: &mut Vec<u8>, topic: &str) {
-    out.put_i32(1);
+    out.put_i32(1); // The number of topics.
     put_string(out, topic);
-    out.put_i32(1);
-    out.put_i32(0);
+    out.put_i32(1); // The number of partitions.
+    out.put_i32(PARTITION);
 }
 
 /// Appends a non-negative number as a zigzag varint.
@@ -138,7 +193,7 @@ impl<'a> Reader<'a> {
         Err(Failure::Invalid(TRUNCATED))
     }
 
-    pub(super) fn string(&mut self) -> Result<&'a [u8], Failure> {
+    fn string(&mut self) -> Result<&'a [u8], Failure> {
         let count = self.int::<2>()?;
         self.bytes(count)
     }
@@ -164,17 +219,15 @@ impl<'a> Reader<'a> {
 
     /// Reads an error code, and fails unless it is 0.
     pub(super) fn code(&mut self) -> Result<(), Failure> {
-        match self.int::<2>()? {
-            0 => Ok(()),
-            code => Err(Failure::Code(code as i16)),
-        }
+        check(self.int::<2>()? as i16)
     }
 
     /// Reads the response to [`put_partition`], up to and including the partition's error code.
     pub(super) fn partition(&mut self) -> Result<(), Failure> {
-        self.bytes(4)?;
-        self.string()?;
-        self.bytes(8)?;
+        let _topics = self.int::<4>()?;
+        let _name = self.string()?;
+        let _partitions = self.int::<4>()?;
+        let _index = self.int::<4>()?;
         self.code()
     }
 }
