@@ -1,4 +1,4 @@
-"""What the suites share: their options, their entry point, a cluster, questions to its nodes, and client programs."""
+"""What the suites share: options, an entry point, Walrus and Kafka brokers, questions to nodes, and client programs."""
 
 import argparse
 import itertools
@@ -7,11 +7,13 @@ import os
 import signal
 import socket
 import struct
+import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from scripts.local_cluster import (HOST, POLL_S, Cluster, Node, Problem, down, start_all, wait_healthy, wait_ready,
@@ -23,6 +25,9 @@ JAVA = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 QUIET_JAVA = [*JAVA, "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"]
 # Log critical errors only. Otherwise the clients would report every killed node.
 LOG_LEVEL = 2
+# Any UUID in base64 will do.
+KAFKA_CLUSTER_ID = "d2FscnVzLXRlc3RzdWl0ZQ"
+SECURITY_PROTOCOLS = ["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]
 
 
 def option_parser(description: str, port_offset: int | None = None) -> argparse.ArgumentParser:
@@ -92,6 +97,56 @@ def temporary_cluster(options: argparse.Namespace, kind: type[Cluster] = Cluster
             yield cluster
         finally:
             down(cluster)
+
+
+@dataclass(frozen=True)
+class KafkaBroker:
+    """One broker of a Kafka cluster. Call `format` once, and `start` for each start. The caller ends the process."""
+
+    number: int
+    jars: Path
+    data: Path
+    log: Path
+    # The HOST:PORT of each listener. One that is named after a security protocol uses it; all others are plaintext.
+    listeners: dict[str, str]
+    # The HOST:PORT of each controller's listener, by the number of the broker that is also that controller.
+    controllers: dict[int, str]
+    # Further settings. They take precedence over those that follow from the fields above.
+    settings: dict[str, object] = field(default_factory=dict)
+    java: list[str] = field(default_factory=lambda: [*JAVA, "-Xmx512m"])
+
+    def format(self, *flags: str) -> None:
+        """Writes the settings beside the log, and formats the data directory. `flags` go to `kafka-storage format`."""
+        self._settings_file().write_text("".join(f"{name}={value}\n" for name, value in self._all_settings().items()))
+        command = [*JAVA, "-cp", f"{self.jars}/*", "kafka.tools.StorageTool", "format",
+                   "--config", self._settings_file(), "--cluster-id", KAFKA_CLUSTER_ID, *flags]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, text=True, capture_output=True)
+        require(done.returncode == 0, f"failed to format Kafka broker {self.number}: {done.stdout}{done.stderr}")
+
+    def start(self, launcher: Iterable[str] = ()) -> subprocess.Popen:
+        """Starts the broker, without waiting for it. `launcher` is a prefix of the command, such as `nsenter`."""
+        command = [*launcher, *self.java, "-cp", f"{self.jars}/*", "kafka.Kafka", self._settings_file()]
+        with open(self.log, "ab") as log:
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def _settings_file(self) -> Path:
+        return self.log.with_name(f"kafka{self.number}.properties")
+
+    def _all_settings(self) -> dict[str, object]:
+        is_controller = self.number in self.controllers
+        listeners = self.listeners | ({"CONTROLLER": self.controllers[self.number]} if is_controller else {})
+        protocols = {name: name if name in SECURITY_PROTOCOLS else "PLAINTEXT"
+                     for name in [*self.listeners, "CONTROLLER"]}
+        return {
+            "node.id": self.number,
+            "process.roles": "broker,controller" if is_controller else "broker",
+            "listeners": ",".join(f"{name}://{address}" for name, address in listeners.items()),
+            "listener.security.protocol.map": ",".join(f"{name}:{protocol}" for name, protocol in protocols.items()),
+            "controller.listener.names": "CONTROLLER",
+            "controller.quorum.voters": ",".join(f"{number}@{address}" for number, address in self.controllers.items()),
+            "log.dirs": self.data,
+            **self.settings,
+        }
 
 
 def conclude(problems: list[str]) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from scripts.local_cluster import HOST, Cluster, Node, wait_until
-from tests.support import call, is_listening, require
+from tests.support import KafkaBroker, call, is_listening, require
 
 RACKS = 3
 TIMEOUT_S = 300
@@ -144,34 +144,23 @@ class Kafka(System):
     def start(self, nodes: int) -> None:
         assert not self._processes, "the controllers of this cluster are fixed"
         controllers = range(1, 6 if nodes >= 5 else 4)
-        java = ["java", f"-Xmx{self.HEAP_BYTES}", "-XX:+UseG1GC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
-                "-cp", f"{self._program}/*"]
-        self._cluster.create(nodes)
-        settings = {node: self._write_settings(node, controllers) for node in range(1, nodes + 1)}
-        for path in settings.values():
-            subprocess.run([*java, "-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format", "--config", path,
-                            "--cluster-id", "Y2x1c3Rlci1zY2FsZS0wMQ"], check=True, capture_output=True)
-        for node, path in settings.items():
-            with open(self._node(node).log, "ab") as log:
-                self._processes[node] = subprocess.Popen([*java, "kafka.Kafka", path], stdout=log, stderr=log)
+        brokers = [self._broker(node, controllers) for node in self._cluster.create(nodes)]
+        for broker in brokers:
+            broker.format()
+        for broker in brokers:
+            self._processes[broker.number] = broker.start()
         # A broker opens its client port once the controller has unfenced it.
         for node in self.nodes():
             self.wait_until(f"node {node} is ready", lambda: is_listening(self._node(node).client_port))
 
-    def _write_settings(self, node: int, controllers: range) -> Path:
-        is_controller = node in controllers
-        controller_listener = f",CONTROLLER://{HOST}:{self._node(node).peer_port}" if is_controller else ""
-        voters = ",".join(f"{voter}@{HOST}:{self._node(voter).peer_port}" for voter in controllers)
-        path = self._node(node).dir / "server.properties"
-        path.write_text(f"""
-            node.id={node}
-            broker.rack={rack_of(node)}
-            process.roles={"broker,controller" if is_controller else "broker"}
-            listeners=PLAINTEXT://{HOST}:{self._node(node).client_port}{controller_listener}
-            controller.listener.names=CONTROLLER
-            controller.quorum.voters={voters}
-            log.dirs={self._node(node).data}
-            min.insync.replicas=2
-            initial.broker.registration.timeout.ms={1000 * TIMEOUT_S}
-        """)
-        return path
+    def _broker(self, node: Node, controllers: range) -> KafkaBroker:
+        return KafkaBroker(
+            node.number, self._program, node.data, node.log,
+            listeners={"PLAINTEXT": f"{HOST}:{node.client_port}"},
+            controllers={voter: f"{HOST}:{self._node(voter).peer_port}" for voter in controllers},
+            settings={
+                "broker.rack": rack_of(node.number),
+                "min.insync.replicas": 2,
+                "initial.broker.registration.timeout.ms": 1000 * TIMEOUT_S,
+            },
+            java=["java", f"-Xmx{self.HEAP_BYTES}", "-XX:+UseG1GC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"])

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from scripts.local_cluster import HOST, Cluster, Node, check_ports, start_all, wait_healthy, wait_until
-from tests.support import JAVA
+from tests.support import KafkaBroker
 
 # Added to a node's client port for its second listener, which only the other brokers use.
 INTERNAL = 100
@@ -73,7 +73,6 @@ def walrus_nodes(brokers: Brokers, walrus: Path) -> Iterator[list[subprocess.Pop
 @contextmanager
 def kafka_brokers(brokers: Brokers, jars: Path) -> Iterator[list[subprocess.Popen]]:
     """The same for Kafka. Broker 1 is also the controller."""
-    java = [*JAVA, "-Xmx512m", "-cp", f"{jars}/*"]
     with tempfile.TemporaryDirectory() as directory, ExitStack() as cleanup:
         nodes = [Node(number, Path(directory, str(number)), brokers.port_offset)
                  for number in range(1, brokers.count + 1)]
@@ -81,13 +80,9 @@ def kafka_brokers(brokers: Brokers, jars: Path) -> Iterator[list[subprocess.Pope
         for node in nodes:
             check_ports(node)
             node.dir.mkdir()
-            settings = node.dir / "server.properties"
-            lines = (f"{name}={value}\n" for name, value in kafka_settings(brokers, node, nodes[0]).items())
-            settings.write_text("".join(lines))
-            subprocess.run([*java, "kafka.tools.StorageTool", "format", "--config", settings, "--cluster-id",
-                            "Y29uZm9ybWFuY2UtdGVzdA"], check=True, capture_output=True)
-            with open(node.log, "w") as log:
-                processes.append(subprocess.Popen([*java, "kafka.Kafka", settings], stdout=log, stderr=log))
+            broker = kafka_broker(brokers, jars, node, controller=nodes[0])
+            broker.format()
+            processes.append(broker.start())
             cleanup.callback(stop, processes[-1])
         for node in nodes:
             wait_until(lambda: f"Kafka has started. The end of its log:\n{node.log_tail()}",
@@ -95,21 +90,13 @@ def kafka_brokers(brokers: Brokers, jars: Path) -> Iterator[list[subprocess.Pope
         yield processes
 
 
-def kafka_settings(brokers: Brokers, node: Node, controller: Node) -> dict[str, object]:
-    internal = f"INTERNAL://{HOST}:{node.client_port + INTERNAL}"
-    listeners = f"CLIENT://{HOST}:{node.client_port},{internal}"
-    quorum = f"{HOST}:{controller.peer_port}"
+def kafka_broker(brokers: Brokers, jars: Path, node: Node, controller: Node) -> KafkaBroker:
+    listeners = {"CLIENT": f"{HOST}:{node.client_port}", "INTERNAL": f"{HOST}:{node.client_port + INTERNAL}"}
+    controllers = {controller.number: f"{HOST}:{controller.peer_port}"}
     replicas = min(3, brokers.count)
-    return {
-        "node.id": node.number,
-        "process.roles": "broker,controller" if node == controller else "broker",
-        "listeners": f"{listeners},CONTROLLER://{quorum}" if node == controller else listeners,
-        "advertised.listeners": f"CLIENT://{brokers.advertised(node.number)},{internal}",
-        "listener.security.protocol.map": "CLIENT:PLAINTEXT,INTERNAL:PLAINTEXT,CONTROLLER:PLAINTEXT",
+    settings = {
+        "advertised.listeners": f"CLIENT://{brokers.advertised(node.number)},INTERNAL://{listeners['INTERNAL']}",
         "inter.broker.listener.name": "INTERNAL",
-        "controller.listener.names": "CONTROLLER",
-        "controller.quorum.voters": f"1@{quorum}",
-        "log.dirs": node.dir / "data",
         "offsets.topic.replication.factor": replicas,
         "transaction.state.log.replication.factor": replicas,
         "transaction.state.log.min.isr": 1,
@@ -118,3 +105,4 @@ def kafka_settings(brokers: Brokers, node: Node, controller: Node) -> dict[str, 
         **({"broker.rack": node.number} if brokers.proxy_port else {}),
         **brokers.settings,
     }
+    return KafkaBroker(node.number, jars, node.data, node.log, listeners, controllers, settings)

@@ -12,7 +12,7 @@ from confluent_kafka.admin import AclBinding
 from scripts.local_cluster import Cluster, down, start_all, wait_healthy, write_private
 from tests import support
 from tests.migration.clients import TIMEOUT_S, Client, log, results, wait
-from tests.support import require
+from tests.support import KafkaBroker, require
 
 JAVA = [*support.JAVA, "-Xmx512m"]
 MODULES = "org.apache.kafka.common.security"
@@ -43,7 +43,7 @@ class Clusters:
                       [(self.dir / "tls/nodes/kafka" / name).read_text() for name in ("node.key", "node.pem")])
         self.brokers = {}
         for number in (1, 2):
-            self.format_broker(number)
+            self.broker(number).format("--add-scram", "SCRAM-SHA-512=[name=mirror,password=secret]")
             self.start_broker(number)
         self.kafka = Client(self.address(1, "PLAINTEXT"))
         wait("Kafka has two brokers", lambda: len(self.kafka.admin.list_topics(timeout=5).brokers) == 2)
@@ -61,51 +61,41 @@ class Clusters:
         index = ["PLAINTEXT", "SASL_SSL", "SSL", "CONTROLLER"].index(listener)
         return f"127.0.0.1:{self.nodes.node(4 * broker + index).client_port}"
 
-    def format_broker(self, number: int) -> None:
-        listeners = ["PLAINTEXT", "SASL_SSL", "SSL"] + ["CONTROLLER"] * (number == 1)
-        settings = self.dir / f"kafka{number}.properties"
-        settings.write_text(f"""
-            process.roles={"broker,controller" if number == 1 else "broker"}
-            node.id={number}
-            listeners={",".join(f"{name}://{self.address(number, name)}" for name in listeners)}
-            listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,SSL:SSL,CONTROLLER:PLAINTEXT
-            controller.listener.names=CONTROLLER
-            controller.quorum.voters=1@{self.address(1, "CONTROLLER")}
-            log.dirs={self.dir}/kafka{number}
-            log.retention.hours=100
-            log.cleaner.backoff.ms=500
-            log.cleaner.dedupe.buffer.size=4000000
-            auto.create.topics.enable=false
-            group.initial.rebalance.delay.ms=0
-            offsets.topic.replication.factor=2
-            offsets.topic.num.partitions=2
-            transaction.state.log.replication.factor=2
-            transaction.state.log.min.isr=1
-            transaction.state.log.num.partitions=1
-            share.coordinator.state.topic.replication.factor=2
-            share.coordinator.state.topic.min.isr=1
-            share.coordinator.state.topic.num.partitions=1
-            authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
-            super.users=User:ANONYMOUS
-            sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-512
-            listener.name.sasl_ssl.plain.sasl.jaas.config={MODULES}.plain.PlainLoginModule required user_mirror="secret";
-            listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config={MODULES}.scram.ScramLoginModule required;
-            connections.max.reauth.ms=10000
-            listener.name.ssl.ssl.client.auth=required
-            ssl.principal.mapping.rules=RULE:^.+$/mirror/
-            ssl.keystore.type=PEM
-            ssl.keystore.location={self.keystore}
-            ssl.truststore.type=PEM
-            ssl.truststore.location={self.ca}
-        """)
-        subprocess.run([*JAVA, "-cp", f"{self.jars}/*", "kafka.tools.StorageTool", "format",
-                        "--config", settings, "--cluster-id", "bWlncmF0aW9uLXNvdXJjZQ",
-                        "--add-scram", "SCRAM-SHA-512=[name=mirror,password=secret]"],
-                       check=True, capture_output=True)
+    def broker(self, number: int) -> KafkaBroker:
+        settings = {
+            "log.retention.hours": 100,
+            "log.cleaner.backoff.ms": 500,
+            "log.cleaner.dedupe.buffer.size": 4_000_000,
+            "auto.create.topics.enable": "false",
+            "group.initial.rebalance.delay.ms": 0,
+            "offsets.topic.replication.factor": 2,
+            "offsets.topic.num.partitions": 2,
+            "transaction.state.log.replication.factor": 2,
+            "transaction.state.log.min.isr": 1,
+            "transaction.state.log.num.partitions": 1,
+            "share.coordinator.state.topic.replication.factor": 2,
+            "share.coordinator.state.topic.min.isr": 1,
+            "share.coordinator.state.topic.num.partitions": 1,
+            "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+            "super.users": "User:ANONYMOUS",
+            "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-512",
+            "listener.name.sasl_ssl.plain.sasl.jaas.config":
+                f'{MODULES}.plain.PlainLoginModule required user_mirror="secret";',
+            "listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config": f"{MODULES}.scram.ScramLoginModule required;",
+            "connections.max.reauth.ms": 10_000,
+            "listener.name.ssl.ssl.client.auth": "required",
+            "ssl.principal.mapping.rules": "RULE:^.+$/mirror/",
+            "ssl.keystore.type": "PEM",
+            "ssl.keystore.location": self.keystore,
+            "ssl.truststore.type": "PEM",
+            "ssl.truststore.location": self.ca,
+        }
+        listeners = {name: self.address(number, name) for name in ("PLAINTEXT", "SASL_SSL", "SSL")}
+        return KafkaBroker(number, self.jars, self.dir / f"kafka{number}", self.dir / f"kafka{number}.log", listeners,
+                           controllers={1: self.address(1, "CONTROLLER")}, settings=settings)
 
     def start_broker(self, number: int) -> None:
-        command = [*JAVA, "-cp", f"{self.jars}/*", "kafka.Kafka", self.dir / f"kafka{number}.properties"]
-        self.brokers[number] = self.spawn(f"kafka{number}", command)
+        self.brokers[number] = self.kill_at_end(self.broker(number).start())
 
     def kill_broker(self, number: int) -> None:
         self.brokers[number].kill()
@@ -116,6 +106,9 @@ class Clusters:
         with open(self.dir / f"{name}.log", "a") as file:
             process = subprocess.Popen(command, text=True,
                                        **{"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file} | streams)
+        return self.kill_at_end(process)
+
+    def kill_at_end(self, process: subprocess.Popen) -> subprocess.Popen:
         self.cleanup.callback(process.wait)
         self.cleanup.callback(process.kill)
         return process

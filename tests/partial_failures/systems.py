@@ -14,8 +14,8 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from scripts.local_cluster import Cluster, Node
 from tests.partial_failures.sandbox import (ADMIN_PORT, CLIENT_PORT, NODES, RAFT_PORT, REPLICATION_PORT, Sandbox, host,
-                                            run, wait_for)
-from tests.support import is_listening
+                                            wait_for)
+from tests.support import JAVA, KafkaBroker, is_listening
 
 FOUNDERS = NODES[:3]
 # The key types of FindCoordinator.
@@ -168,15 +168,11 @@ class Kafka(System):
     """Three brokers that are also controllers, and one that is not. `program` is the directory of the jars."""
 
     def launch(self, node: int) -> None:
-        with open(self.logs / f"node{node}.log", "ab") as log:
-            command = [*self.sandbox.launcher(node), *self._java(), "kafka.Kafka", self._settings(node)]
-            self.processes[node] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.processes[node] = self._broker(node).start(self.sandbox.launcher(node))
 
     def start(self) -> None:
         for node in NODES:
-            self._write_settings(node)
-            run(*self._java(), "kafka.tools.StorageTool", "format", "--config", self._settings(node),
-                "--cluster-id", "cGFydGlhbC1mYWlsdXJlcw")
+            self._broker(node).format()
         super().start()
 
     def is_ready(self, node: int) -> bool:
@@ -200,33 +196,22 @@ class Kafka(System):
                 for answer in admin.delete_topics(old).values():
                     answer.result(60)
 
-    def _java(self) -> list:
-        return ["java", "-Xmx400m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData",
-                "-Dorg.slf4j.simpleLogger.showDateTime=true", "-Dorg.slf4j.simpleLogger.log.state.change.logger=warn",
-                "-cp", f"{self.program}/*"]
-
-    def _settings(self, node: int) -> Path:
-        return self.sandbox.root / f"node{node}.properties"
-
-    def _write_settings(self, node: int) -> None:
-        is_controller = node in FOUNDERS
-        controller_listener = f",CONTROLLER://{host(node)}:{RAFT_PORT}" if is_controller else ""
-        self._settings(node).write_text(f"""
-            node.id={node}
-            broker.rack={rack_of(node)}
-            process.roles={"broker,controller" if is_controller else "broker"}
-            listeners=CLIENT://{host(node)}:{CLIENT_PORT},PEER://{host(node)}:{REPLICATION_PORT}{controller_listener}
-            listener.security.protocol.map=CLIENT:PLAINTEXT,PEER:PLAINTEXT,CONTROLLER:PLAINTEXT
-            inter.broker.listener.name=PEER
-            controller.listener.names=CONTROLLER
-            controller.quorum.voters={",".join(f"{voter}@{host(voter)}:{RAFT_PORT}" for voter in FOUNDERS)}
-            log.dirs={self.data_dir(node)}
-            min.insync.replicas=2
-            replica.selector.class=org.apache.kafka.common.replica.RackAwareReplicaSelector
-            offsets.topic.num.partitions=16
-            transaction.state.log.num.partitions=16
-            log.cleaner.dedupe.buffer.size=16777216
-        """)
+    def _broker(self, node: int) -> KafkaBroker:
+        return KafkaBroker(
+            node, self.program, self.data_dir(node), self.logs / f"node{node}.log",
+            listeners={"CLIENT": f"{host(node)}:{CLIENT_PORT}", "PEER": f"{host(node)}:{REPLICATION_PORT}"},
+            controllers={voter: f"{host(voter)}:{RAFT_PORT}" for voter in FOUNDERS},
+            settings={
+                "broker.rack": rack_of(node),
+                "inter.broker.listener.name": "PEER",
+                "min.insync.replicas": 2,
+                "replica.selector.class": "org.apache.kafka.common.replica.RackAwareReplicaSelector",
+                "offsets.topic.num.partitions": 16,
+                "transaction.state.log.num.partitions": 16,
+                "log.cleaner.dedupe.buffer.size": 16 << 20,
+            },
+            java=[*JAVA, "-Xmx400m", "-XX:-UsePerfData", "-Dorg.slf4j.simpleLogger.showDateTime=true",
+                  "-Dorg.slf4j.simpleLogger.log.state.change.logger=warn"])
 
 
 SYSTEMS = {"walrus": Walrus, "kafka": Kafka}
