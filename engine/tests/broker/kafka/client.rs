@@ -35,16 +35,6 @@ impl Client {
         self.receive::<R>(version)
     }
 
-    /// Like [`Client::call`], for a `version` that the library does not know, and that has the format of `known`.
-    pub fn call_newer<R: Request>(&mut self, request: &R, known: i16, version: i16) -> R::Response {
-        self.sent += 1;
-        let mut frame = frame_as("test", request, known, self.sent);
-        // The length and the API key come first.
-        frame[6..8].copy_from_slice(&version.to_be_bytes());
-        self.raw.send_bytes(&frame);
-        self.receive::<R>(known)
-    }
-
     pub fn send<R: Request>(&mut self, request: &R, version: i16) {
         self.send_as("test", request, version);
     }

@@ -89,7 +89,7 @@ fn list_offsets_finds_the_largest_timestamp_and_no_tiered_records() {
     let find = |client: &mut Client, timestamp| {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
         let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
-        let found = client.call_newer(&ListOffsetsRequest::default().with_topics(vec![topic]), 10, 11);
+        let found = client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), 11);
         let found = &found.topics[0].partitions[0];
         (found.error_code, found.timestamp, found.offset)
     };
@@ -275,11 +275,10 @@ fn a_client_that_expects_another_node_or_cluster_must_bootstrap_again() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
     let own = client.call(&MetadataRequest::default(), 12).cluster_id.expect("a cluster id");
-    for (cluster_id, node_id, code) in [(&*own, 1, 0i16), (&*own, 2, 129), ("other", 1, 129)] {
-        // The header's tagged fields, and an empty software name and version.
-        let start = [0, 1, 1, cluster_id.len() as u8 + 1];
-        let body = [&start[..], cluster_id.as_bytes(), &i32::to_be_bytes(node_id), &[0]].concat();
-        assert_eq!(client.call_raw(18, 5, &body)[..2], code.to_be_bytes(), "node {node_id} of {cluster_id}");
+    for (cluster_id, node_id, code) in [(&*own, 1, 0), (&*own, 2, 129), ("other", 1, 129)] {
+        let expected = Some(StrBytes::from_string(cluster_id.to_owned()));
+        let request = ApiVersionsRequest::default().with_cluster_id(expected).with_node_id(node_id);
+        assert_eq!(client.call(&request, 5).error_code, code, "node {node_id} of {cluster_id}");
     }
 }
 

@@ -114,7 +114,7 @@ impl Tiered {
     fn list_offset(&self, timestamp: i64) -> i64 {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
         let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
-        let found = self.kafka().call_newer(&ListOffsetsRequest::default().with_topics(vec![topic]), 10, 11);
+        let found = self.kafka().call(&ListOffsetsRequest::default().with_topics(vec![topic]), 11);
         assert_eq!(found.topics[0].partitions[0].error_code, 0, "{timestamp}");
         assert!(timestamp != LATEST || found.topics[0].partitions[0].timestamp == -1, "the end has no timestamp");
         found.topics[0].partitions[0].offset

@@ -20,7 +20,7 @@ use crate::history::Nanos;
 use crate::route::{RETRIABLE_ERRORS, Route, Target};
 use crate::transactions::records::{decode_all, write_of};
 
-/// The version of all three APIs. The encoder has no later one, so locks are never renewed.
+/// The version of all three APIs. It cannot renew a lock, which takes version 2 of `ShareFetch` or `ShareAcknowledge`.
 const VERSION: i16 = 1;
 /// The epoch that closes a share session, or leaves the group.
 const FINAL_EPOCH: i32 = -1;
