@@ -12,7 +12,9 @@ fn main() {
     list_systems();
     // The rpaths let the tests find the prebuilt libraries at run time.
     println!("cargo::rerun-if-env-changed=LIBRDKAFKA_LIB_DIR");
-    if let (Ok(dir), Ok(_)) = (var("LIBRDKAFKA_LIB_DIR"), var("CARGO_FEATURE_KAFKA")) {
+    if var("CARGO_FEATURE_KAFKA").is_ok()
+        && let Ok(dir) = var("LIBRDKAFKA_LIB_DIR")
+    {
         println!("cargo::rustc-link-arg=-Wl,-rpath,{dir}");
     }
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");

@@ -25,7 +25,7 @@ pub fn find(tools: &Tools, name: &str, deployment: Deployment) -> Option<Box<dyn
 
 /// Returns the systems that have a Rust driver.
 fn drivers() -> Vec<Box<dyn System>> {
-    vec![
+    let mut drivers: Vec<Box<dyn System>> = vec![
         Box::new(crate::null::Null),
         #[cfg(target_os = "linux")]
         Box::new(crate::raw::Raw),
@@ -46,25 +46,19 @@ fn drivers() -> Vec<Box<dyn System>> {
         Box::new(crate::rocksdb::RocksDb),
         #[cfg(not(feature = "rocksdb"))]
         Box::new(crate::not_built::NotBuilt { name: "rocksdb", feature: "rocksdb", deployment: Deployment::Embedded }),
-        #[cfg(feature = "kafka")]
-        Box::new(crate::kafka::Kafka),
-        #[cfg(feature = "kafka")]
-        Box::new(crate::kafka::KafkaJava),
-        #[cfg(feature = "kafka")]
-        Box::new(crate::kafka::WalrusKafka),
-        #[cfg(not(feature = "kafka"))]
-        Box::new(crate::not_built::NotBuilt { name: "kafka", feature: "kafka", deployment: Deployment::Networked }),
-        #[cfg(not(feature = "kafka"))]
-        Box::new(crate::not_built::NotBuilt {
-            name: "kafka-java",
-            feature: "kafka",
-            deployment: Deployment::Networked,
-        }),
-        #[cfg(not(feature = "kafka"))]
-        Box::new(crate::not_built::NotBuilt {
-            name: "walrus-kafka",
-            feature: "kafka",
-            deployment: Deployment::Networked,
-        }),
-    ]
+    ];
+    drivers.extend(kafka_drivers());
+    drivers
+}
+
+#[cfg(feature = "kafka")]
+fn kafka_drivers() -> [Box<dyn System>; 3] {
+    [Box::new(crate::kafka::Kafka), Box::new(crate::kafka::KafkaJava), Box::new(crate::kafka::WalrusKafka)]
+}
+
+#[cfg(not(feature = "kafka"))]
+fn kafka_drivers() -> [Box<dyn System>; 3] {
+    ["kafka", "kafka-java", "walrus-kafka"].map(|name| -> Box<dyn System> {
+        Box::new(crate::not_built::NotBuilt { name, feature: "kafka", deployment: Deployment::Networked })
+    })
 }

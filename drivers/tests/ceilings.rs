@@ -18,7 +18,8 @@ fn null_acknowledges_everything() {
 fn raw_stores_what_was_sent(durability: Durability, settings: &toml::Table, one_in_flight: bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &[]);
-    (setup.durability, setup.one_in_flight) = (durability, one_in_flight);
+    setup.durability = durability;
+    setup.one_in_flight = one_in_flight;
     setup.settings = settings.clone();
     let session = walrus_drivers::raw::Raw.open(&setup).unwrap();
     common::produce_all(&*session, &setup);

@@ -188,7 +188,8 @@ fn large_records_and_one_in_flight_and_idempotence_and_flushes() {
     assert!(Kafka.start(&setup).unwrap().is_none(), "a running broker is reused");
     let session = Kafka.open(&setup).unwrap();
     session.create_topics().unwrap();
-    let (mut first, mut second) = (session.producer(0).unwrap(), session.producer(1).unwrap());
+    let mut first = session.producer(0).unwrap();
+    let mut second = session.producer(1).unwrap();
     let large = vec![7; 1 << 20];
     for sequence_number in 0..3 {
         for (topic, producer) in [(0, &mut first), (1, &mut second)] {

@@ -21,7 +21,8 @@ fn it_works_one_in_flight_and_synced() {
     for (durability, one_in_flight) in [(Durability::PageCache, true), (Durability::Synced, false)] {
         let dir = tempfile::tempdir().unwrap();
         let mut setup = common::setup(dir.path(), &[]);
-        (setup.durability, setup.one_in_flight) = (durability, one_in_flight);
+        setup.durability = durability;
+        setup.one_in_flight = one_in_flight;
         common::embedded_round_trip(&WalrusEmbedded, &setup);
     }
 }

@@ -111,8 +111,10 @@ fn metadata(address: &str) -> Result<Metadata, String> {
 fn parse(mut bytes: &[u8]) -> Option<Metadata> {
     let mut brokers = Vec::new();
     for _ in 0..number::<4>(&mut bytes)? {
-        let (_id, host) = (number::<4>(&mut bytes)?, string(&mut bytes)?);
-        let (port, _rack) = (number::<4>(&mut bytes)?, string(&mut bytes)?);
+        let _id = number::<4>(&mut bytes)?;
+        let host = string(&mut bytes)?;
+        let port = number::<4>(&mut bytes)?;
+        let _rack = string(&mut bytes)?;
         brokers.push(if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") });
     }
     Some(Metadata { cluster_id: string(&mut bytes)?, brokers }).filter(|found| !found.brokers.is_empty())

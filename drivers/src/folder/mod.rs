@@ -87,7 +87,9 @@ fn borrow(from: &toml::Table, into: &mut toml::Table, words: &[&str]) -> Result<
         if is_borrowed(key) {
             return Err(format!("`{key}` must be set there, so that both systems have the same value"));
         }
-        if let (Some(own), false) = (own.as_table_mut(), from.contains_key(key)) {
+        if !from.contains_key(key)
+            && let Some(own) = own.as_table_mut()
+        {
             borrow(&toml::Table::new(), own, words)?;
         }
     }
@@ -153,7 +155,8 @@ mod tests {
 
     #[test]
     fn borrowed_settings_are_copied_and_cannot_be_overridden() {
-        let (kafka, walrus) = (table(None, "kafka").unwrap(), table(None, "walrus-kafka").unwrap());
+        let kafka = table(None, "kafka").unwrap();
+        let walrus = table(None, "walrus-kafka").unwrap();
         assert_eq!(walrus["tuned"]["light"], kafka["tuned"]["light"]);
         assert_eq!(walrus["latency"]["producer.linger.ms"], kafka["latency"]["producer.linger.ms"]);
         assert!(walrus["tuned"].get("heap_mb").is_none() && walrus["tuned"].get("server").is_some());

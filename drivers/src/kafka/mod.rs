@@ -102,7 +102,8 @@ fn start_broker(setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
 /// Returns a key of the broker-side settings only, so that runs with different clients can share a broker.
 fn server_key(setup: &Setup) -> String {
     let described = settings::Settings::new(setup).and_then(|settings| {
-        let (jvm, properties) = (settings.jvm_flags()?.join(" "), settings.server_properties(&[]));
+        let jvm = settings.jvm_flags()?.join(" ");
+        let properties = settings.server_properties(&[]);
         let Setup { nodes, security_dir, has_bucket, has_slow_fsync, .. } = setup;
         Ok(format!("kafka {nodes} {security_dir:?} {has_bucket} {has_slow_fsync} {jvm} {properties}"))
     });

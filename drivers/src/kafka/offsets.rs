@@ -22,7 +22,8 @@ impl<'a> CommittingProducer<'a> {
     /// Makes the first commit of the group in `config`. On a new cluster, this waits until the offsets topic exists.
     pub(super) fn new(producer: KafkaProducer<'a>, config: &ClientConfig, topic: &'a str) -> Result<Self, DriverError> {
         let group = config.create().map_err(|error| kafka_error("creating a consumer", &error))?;
-        let (client, deadline) = (Self { producer, group, topic, offset: 0 }, Instant::now() + ADMIN_TIMEOUT);
+        let client = Self { producer, group, topic, offset: 0 };
+        let deadline = Instant::now() + ADMIN_TIMEOUT;
         while let Err(error) = client.commit() {
             if Instant::now() > deadline {
                 return Err(kafka_error("committing the first offset", &error));

@@ -256,7 +256,8 @@ impl Drop for KafkaProducer<'_> {
 
 impl Producer for KafkaProducer<'_> {
     fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
-        let (topic, partition) = (topic / self.partitions, topic % self.partitions);
+        let partition = topic % self.partitions;
+        let topic = topic / self.partitions;
         let (key, value) = record.split_at(self.key_bytes);
         if self.handles[topic].is_null() {
             self.open_handle(topic)?;

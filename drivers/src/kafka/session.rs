@@ -177,7 +177,8 @@ impl KafkaSession {
     /// Returns the replica sets that partitions use in turn, leader first. This spreads leaders evenly, which Kafka's
     /// random assignment does not do for a handful of topics.
     fn replica_sets(&self) -> Vec<Vec<i32>> {
-        let (nodes, replicas) = (self.nodes, self.nodes.min(3));
+        let nodes = self.nodes;
+        let replicas = self.nodes.min(3);
         let set = |first: i32| (0..replicas).map(|next| (first + next) % nodes + 1).collect();
         if nodes > 1 { (0..nodes).map(set).collect() } else { Vec::new() }
     }
@@ -369,7 +370,8 @@ pub(crate) fn remove_prefixed(endpoint: &str, prefix: &str) -> Result<(), Driver
     let mut config = ClientConfig::new();
     let admin: AdminClient<DefaultClientContext> =
         config.set("bootstrap.servers", endpoint).create().map_err(failed)?;
-    let (deadline, options) = (Instant::now() + ADMIN_TIMEOUT, AdminOptions::new());
+    let deadline = Instant::now() + ADMIN_TIMEOUT;
+    let options = AdminOptions::new();
     while Instant::now() < deadline {
         // Lets a request of a killed worker, or the previous deletion, take effect.
         std::thread::sleep(Duration::from_millis(500));

@@ -76,7 +76,8 @@ impl Session for NatsSession {
         let request = json!({"stream_name": stream, "config": config});
         connection.ask(&format!("CONSUMER.CREATE.{stream}.{name}"), &request)?;
         let next = format!("CONSUMER.MSG.NEXT.{stream}.{name}");
-        let (fetch_bytes, record_bytes) = (self.fetch_bytes, 1 << 16);
+        let fetch_bytes = self.fetch_bytes;
+        let record_bytes = 1 << 16;
         Ok(Box::new(NatsConsumer { connection, next, left: 0, asked: 0, fetch_bytes, record_bytes }))
     }
 
@@ -267,7 +268,8 @@ fn next(socket: &mut Socket) -> Option<Result<(Event<'_>, usize), DriverError>> 
 
 fn parse(input: &[u8]) -> Option<Result<(Event<'_>, usize), DriverError>> {
     let end = input.iter().position(|&byte| byte == b'\r')?;
-    let (line, after) = (&input[..end], end + 2);
+    let line = &input[..end];
+    let after = end + 2;
     if let Some(text) = line.strip_prefix(b"-ERR") {
         let text = String::from_utf8_lossy(text);
         return Some(Err(DriverError::System(format!("server error:{text}"))));

@@ -273,7 +273,8 @@ impl Token<'_> {
     /// Parses the first token of `input` and returns it with its length, or `None` if it is incomplete.
     fn parse(input: &[u8]) -> Option<(Token<'_>, usize)> {
         let end = input.iter().position(|&byte| byte == b'\r')?;
-        let (line, after) = (input.get(1..end)?, end + 2);
+        let line = input.get(1..end)?;
+        let after = end + 2;
         let length = || std::str::from_utf8(line).ok()?.parse::<usize>().ok();
         let token = match (input[0], length()) {
             (b'*', Some(count)) => Token::Array(count),

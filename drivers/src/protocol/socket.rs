@@ -103,7 +103,8 @@ impl Socket {
         if self.start > 0 {
             self.input.copy_within(self.start..self.end, 0);
         }
-        (self.start, self.end) = (0, self.end - self.start);
+        self.end -= self.start;
+        self.start = 0;
         if self.input.len() - self.end < READ_BYTES / 2 {
             self.input.resize(2 * self.input.len(), 0);
         }

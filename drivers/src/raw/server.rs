@@ -46,7 +46,8 @@ pub fn run(config: &RawServerConfig) -> io::Result<()> {
     let writeback = Arc::new(Writeback::default());
     for number in 0_u64.. {
         let (stream, _) = listener.accept()?;
-        let (config, writeback) = (config.clone(), Arc::clone(&writeback));
+        let config = config.clone();
+        let writeback = Arc::clone(&writeback);
         std::thread::spawn(move || {
             let path = config.data_dir.join(format!("connection-{number}"));
             if let Err(error) = serve(stream, &path, &config, &writeback) {

@@ -30,7 +30,8 @@ impl Writeback {
     /// they should be written back now.
     pub(super) fn due(&self, start: u64, length: u64) -> Option<(u64, u64)> {
         let written = self.written.fetch_add(length, Ordering::Relaxed) + length;
-        let (from, to) = (start / CHUNK_BYTES, (start + length) / CHUNK_BYTES);
+        let from = start / CHUNK_BYTES;
+        let to = (start + length) / CHUNK_BYTES;
         (written > self.begin_bytes && to > from).then(|| (from * CHUNK_BYTES, (to - from) * CHUNK_BYTES))
     }
 }

@@ -229,7 +229,8 @@ impl<'s> RocksConsumer<'s> {
     /// Reads up to `fetch_bytes`, and keeps the iterator if there may be more.
     fn read_from(&mut self, mut entries: DBRawIterator<'s>, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError> {
         let (space, next) = &mut self.positions[self.turn];
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some((key, record)) = entries.item() {
             let Some(sequence) = space.sequence(key) else {
                 break;

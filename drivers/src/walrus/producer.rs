@@ -132,7 +132,8 @@ impl<'s> PipelineProducer<'s> {
     }
 
     fn receive(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<u64, ClientError> {
-        let (in_flight, spare) = (&mut self.in_flight, &mut self.spare.sequences);
+        let in_flight = &mut self.in_flight;
+        let spare = &mut self.spare.sequences;
         self.pipeline.recv_replies(wait, |outcome| match outcome {
             Outcome::Ok(requests) => in_flight.complete(requests, true, acks, spare),
             Outcome::Err { .. } => in_flight.complete(1, false, acks, spare),

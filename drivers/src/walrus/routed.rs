@@ -203,7 +203,8 @@ fn complete(in_flight: &mut VecDeque<(u64, u64)>, mut requests: u64, ok: bool, a
     {
         let taken = requests.min(*count);
         acks.push(Ack { first_sequence: *first, count: taken, ok });
-        (*first, *count) = (*first + taken, *count - taken);
+        *first += taken;
+        *count -= taken;
         requests -= taken;
         if *count == 0 {
             in_flight.pop_front();
