@@ -332,17 +332,17 @@ fn help_is_complete() {
 #[test]
 fn cluster_upgrade_raises_the_feature_level_after_a_newer_release_has_started() {
     let dir = tempfile::tempdir().expect("a directory");
-    drop(Broker::start_in(dir.path(), &["--test-levels", "4"]));
-    let broker = Broker::start_in(dir.path(), &["--test-levels", "4-6"]);
+    drop(Broker::start_in(dir.path(), &["--test-levels", "6"]));
+    let broker = Broker::start_in(dir.path(), &["--test-levels", "6-8"]);
     let said = |arguments: &[&str], code, text: &str| {
         let run = cli(&broker, &[&["cluster"], arguments].concat());
         assert!(run.code == code && (run.stderr.clone() + run.text()).contains(text), "{}{}", run.stderr, run.text());
     };
-    said(&["status"], 0, "feature level 4\n");
-    said(&["upgrade", "7"], 1, "level 7 is not supported by node 1");
-    said(&["upgrade", "5"], 0, "from 4 to 5");
-    said(&["upgrade", "4"], 1, "cannot be lowered");
-    said(&["upgrade"], 0, "from 5 to 6");
-    said(&["upgrade"], 0, "already at feature level 6");
-    said(&["status", "--json"], 0, r#""level":6"#);
+    said(&["status"], 0, "feature level 6\n");
+    said(&["upgrade", "9"], 1, "level 9 is not supported by node 1");
+    said(&["upgrade", "7"], 0, "from 6 to 7");
+    said(&["upgrade", "6"], 1, "cannot be lowered");
+    said(&["upgrade"], 0, "from 7 to 8");
+    said(&["upgrade"], 0, "already at feature level 8");
+    said(&["status", "--json"], 0, r#""level":8"#);
 }

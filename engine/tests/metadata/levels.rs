@@ -39,49 +39,49 @@ fn refused_level(setup: Setup) -> Level {
     error.level
 }
 
-fn founded_at_level_4() -> MetadataCluster {
-    let cluster = MetadataCluster::start_with_levels(1, "4");
+fn founded_at_level_6() -> MetadataCluster {
+    let cluster = MetadataCluster::start_with_levels(1, "6");
     eventually("the founder is registered", || cluster.nodes[&NodeId(1)].view(|state| !state.nodes.is_empty()));
     cluster
 }
 
-fn raise_to_5(cluster: &MetadataCluster) {
-    let outcome = propose(&cluster.nodes[&NodeId(1)], &Command::SetLevel { level: Level(5) });
+fn raise_to_7(cluster: &MetadataCluster) {
+    let outcome = propose(&cluster.nodes[&NodeId(1)], &Command::SetLevel { level: Level(7) });
     assert_eq!(outcome, Outcome::Applied(vec![true]));
 }
 
 #[test]
 fn a_node_that_was_downgraded_while_the_level_rose_gives_up_and_can_be_upgraded_again() {
-    let mut cluster = MetadataCluster::start_with_levels(3, "4");
-    (1..=3).for_each(|id| restart(&mut cluster, id, "4-5"));
+    let mut cluster = MetadataCluster::start_with_levels(3, "6");
+    (1..=3).for_each(|id| restart(&mut cluster, id, "6-7"));
     cluster.stop_node(NodeId(3));
-    raise_to_5(&cluster);
+    raise_to_7(&cluster);
     propose(&cluster.nodes[&NodeId(1)], &create("t"));
     let others = [NodeId(1), NodeId(2)];
-    assert_eq!(refused_level(release(&cluster, 3, &others, "4")), Level(5));
-    cluster.start_with(release(&cluster, 3, &others, "5-6"));
+    assert_eq!(refused_level(release(&cluster, 3, &others, "6")), Level(7));
+    cluster.start_with(release(&cluster, 3, &others, "7-8"));
     assert!(cluster.state().topics.contains_key("t"));
 }
 
 #[test]
 fn a_single_node_gives_up_because_of_its_own_files() {
-    let mut cluster = founded_at_level_4();
+    let mut cluster = founded_at_level_6();
     cluster.stop_node(NodeId(1));
-    assert_eq!(refused_level(release(&cluster, 1, &[], "5-6")), Level(4), "it skips a release");
-    cluster.start_with(release(&cluster, 1, &[], "4-5"));
-    restart(&mut cluster, 1, "4-5");
-    raise_to_5(&cluster);
+    assert_eq!(refused_level(release(&cluster, 1, &[], "7-8")), Level(6), "it skips a release");
+    cluster.start_with(release(&cluster, 1, &[], "6-7"));
+    restart(&mut cluster, 1, "6-7");
+    raise_to_7(&cluster);
     cluster.stop_node(NodeId(1));
-    assert_eq!(refused_level(release(&cluster, 1, &[], "4")), Level(5));
+    assert_eq!(refused_level(release(&cluster, 1, &[], "6")), Level(7));
 }
 
 #[test]
 fn a_node_that_is_too_new_or_too_old_is_not_admitted() {
-    let mut cluster = founded_at_level_4();
-    restart(&mut cluster, 1, "4-5");
-    assert_eq!(refused_level(release(&cluster, 2, &[NodeId(1)], "5-6")), Level(4));
-    raise_to_5(&cluster);
-    assert_eq!(refused_level(release(&cluster, 3, &[NodeId(1)], "4")), Level(5));
+    let mut cluster = founded_at_level_6();
+    restart(&mut cluster, 1, "6-7");
+    assert_eq!(refused_level(release(&cluster, 2, &[NodeId(1)], "7-8")), Level(6));
+    raise_to_7(&cluster);
+    assert_eq!(refused_level(release(&cluster, 3, &[NodeId(1)], "6")), Level(7));
     assert_eq!(cluster.state().nodes.len(), 1);
 }
 

@@ -5,7 +5,7 @@
 //!   or a restore has left out.
 //!
 //! *Invariant:* a count is never too low. It is exact unless one of its ends lies inside a range that has both holes
-//! and records, or the holes are unknown because they were written below feature level 4.
+//! and records.
 
 use std::ops::Range;
 

@@ -7,10 +7,10 @@
 //!
 //! | Level | Release | Adds |
 //! |---|---|---|
-//! | 4 | 0.4.0 | Everything else. It is the lowest level at which this release runs |
-//! | 5 | 0.5.0 | The constants from [`Level::REPLICATION_THROTTLES`] to [`Level::SEGMENT_PRODUCERS`] |
+//! | 6 | 0.6.0, not released yet | Everything |
 //!
-//! Levels 1 to 3 remain only in stored data: a Raft log may begin at one of them, and is replayed as it was written.
+//! Compatibility starts with level 6, whose formats may change freely until it is released. Levels 1 to 5 belong to
+//! 0.5.0 and earlier, whose nodes and files are refused.
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -21,32 +21,18 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 
+/// The remedy for a node, a directory or a bucket from before [`Level::FIRST`].
+pub const MOVE_DATA_REMEDY: &str = "Walrus 0.5.0 and earlier cannot be upgraded in place; start a new cluster, and move \
+    the data with `walrus-cli mirror`, or with `topic backup` and `topic restore` (see docs/operating.md#upgrades)";
+
 /// A feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of all data that names none.
-    pub const FIRST: Level = Level(1);
-    /// The metadata records which of a user's two credentials is the older one. Only the replay of an old Raft log
-    /// runs below this level.
-    pub const NEWEST_PASSWORD: Level = Level(3);
-    /// Recording a loss keeps the manifest that may list the only copy of the lost records. Only the replay of an old
-    /// Raft log runs below this level.
-    pub const MANIFEST_BEFORE_LOSS: Level = Level(4);
-    /// The metadata stores Kafka's replication throttles, and a node may refuse a read that exceeds its throttle.
-    pub const REPLICATION_THROTTLES: Level = Level(5);
-    /// Nodes tell each other how slow they are, and a lease grant names the links that fail.
-    pub const DELAY_REPORTS: Level = Level(5);
-    /// A node's report can name any background job that keeps failing.
-    pub const JOB_REPORTS: Level = Level(5);
-    /// A gap may end a segment without shortening it, and the metadata lists the transactions that a gap has aborted.
-    pub const TRANSACTIONS_AT_GAPS: Level = Level(5);
-    /// A follower may be told to defer a batch's fsync, and be asked for that fsync later.
-    pub const DEFERRED_FSYNC: Level = Level(5);
-    /// A seal lists the producers of a segment that has few replicas.
-    pub const SEGMENT_PRODUCERS: Level = Level(5);
+    /// The lowest level from which a cluster can be upgraded, and the level of empty metadata.
+    pub const FIRST: Level = Level(6);
 }
 
 impl Default for Level {
@@ -61,7 +47,7 @@ impl fmt::Display for Level {
     }
 }
 
-/// An inclusive range of levels, written as `4` or `4-5`. The default is the first level alone.
+/// An inclusive range of levels, written as `6` or `6-7`. The default is the first level alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Levels {
@@ -71,7 +57,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level(4), max: Level(5) };
+    pub const SUPPORTED: Levels = Levels { min: Level(6), max: Level(6) };
 
     pub fn contains(self, level: Level) -> bool {
         (self.min..=self.max).contains(&level)
@@ -91,7 +77,7 @@ impl FromStr for Levels {
         let (min, max) = text.split_once('-').unwrap_or((text, text));
         match (min.parse().map(Level), max.parse().map(Level)) {
             (Ok(min), Ok(max)) if Level::FIRST <= min && min <= max => Ok(Levels { min, max }),
-            _ => Err("expected a feature level or a range of them, such as 4-5"),
+            _ => Err("expected a feature level of at least 6, or a range such as 6-7"),
         }
     }
 }
@@ -114,12 +100,11 @@ impl UnsupportedLevel {
     fn remedy(self) -> &'static str {
         if self.level > self.supported.max {
             "a level cannot be lowered, so start a newer release"
-        } else if self.level < Level(3) {
-            "run Walrus 0.3.0 on every node, raise the level with `walrus-cli cluster upgrade`, do the same with \
-             0.4.0, and then start this release again"
+        } else if self.level < Level::FIRST {
+            MOVE_DATA_REMEDY
         } else {
-            "run Walrus 0.4.0 on every node, raise the level with `walrus-cli cluster upgrade`, and then start this \
-             release again"
+            "run the previous release on every node, raise the level with `walrus-cli cluster upgrade`, and then start \
+             this release again"
         }
     }
 }
@@ -184,21 +169,21 @@ mod tests {
 
     #[test]
     fn a_range_is_parsed_as_it_is_written() {
-        for text in ["1", "1-2", "3-7"] {
+        for text in ["6", "6-7", "8-12"] {
             assert_eq!(text.parse::<Levels>().expect("is valid").to_string(), text);
         }
-        for text in ["", "0", "0-1", "2-1", "1-", "1-2-3", "x"] {
+        for text in ["", "5", "5-6", "7-6", "6-", "6-7-8", "x"] {
             assert!(text.parse::<Levels>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn only_a_level_above_the_range_is_conclusive() {
-        let tracker = LevelTracker::new("2-3".parse().expect("is valid"));
-        assert_eq!([1, 3].map(|level| tracker.check_reached(Level(level))), [Ok(()); 2]);
+        let tracker = LevelTracker::new("7-8".parse().expect("is valid"));
+        assert_eq!([6, 8].map(|level| tracker.check_reached(Level(level))), [Ok(()); 2]);
         assert_eq!(tracker.refusal(), None);
-        let error = tracker.check_reached(Level(4)).expect_err("is too high");
+        let error = tracker.check_reached(Level(9)).expect_err("is too high");
         assert_eq!(tracker.refusal(), Some(error));
-        assert!(error.to_string().contains("level 4, but this release supports only level 2-3"), "{error}");
+        assert!(error.to_string().contains("level 9, but this release supports only level 7-8"), "{error}");
     }
 }

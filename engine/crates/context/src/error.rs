@@ -179,9 +179,7 @@ impl From<MetadataError> for BrokerError {
         let kind = match &error {
             MetadataError::Stopped | MetadataError::NoLeader | MetadataError::TooFewNodes { .. } => ErrorKind::NotReady,
             MetadataError::Unknown => ErrorKind::Timeout,
-            MetadataError::LevelTooLow { .. } | MetadataError::HalfOpen | MetadataError::TooManyPartitions { .. } => {
-                ErrorKind::BadRequest
-            }
+            MetadataError::HalfOpen | MetadataError::TooManyPartitions { .. } => ErrorKind::BadRequest,
             MetadataError::OwnerIsFull { .. } => ErrorKind::PolicyViolation,
             MetadataError::Full => ErrorKind::DiskFull,
             _ => ErrorKind::Internal,

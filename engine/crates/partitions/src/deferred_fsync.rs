@@ -19,7 +19,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 use walrus_common::collections::SmallMap;
-use walrus_common::level::Level;
 use walrus_common::platform::exec;
 use walrus_common::types::{Durability, NodeId, PartitionId, SegmentUid};
 use walrus_context::error::BrokerError;
@@ -37,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Returns true if the progress of a partition's consumers may be answered before its fsync.
 pub fn is_allowed(state: &State, id: PartitionId) -> bool {
     let durability = state.partition_by_id(id).map(|info| state.topic_of(info).config.effective_durability());
-    state.level >= Level::DEFERRED_FSYNC && durability == Some(Durability::PageCache)
+    durability == Some(Durability::PageCache)
 }
 
 /// Lets concurrent deletions share their fsyncs. Holds when the last wait began, and whether it succeeded.
@@ -54,8 +53,7 @@ pub fn before_deletion(log: &Arc<Log>, id: PartitionId) -> BoxFuture<'_, Result<
         let metadata = &log.context.metadata;
         // The current durability does not decide, because the topic may have become synced only a moment ago.
         let may_have_deferred = |state: &State| {
-            state.level >= Level::DEFERRED_FSYNC
-                && state.topics.contains_key(INTERNAL_TOPICS[0])
+            state.topics.contains_key(INTERNAL_TOPICS[0])
                 && state
                     .partition_by_id(id)
                     .is_some_and(|info| state.topic_of(info).config.durability == Durability::PageCache)

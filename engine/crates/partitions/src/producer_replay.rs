@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
-use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka;
 use walrus_common::records::kafka::ProducerSequence;
@@ -89,8 +88,7 @@ pub(crate) async fn complete(log: &Arc<Log>, partition: &Arc<Partition>) -> Resu
 /// stopped nodes can make the segment unavailable while another node leads.
 pub fn filter_for_seal(log: &Log, segment: &Segment, count: u64) -> Option<ProducerFilter> {
     let has_few_replicas = log.context.metadata.view(|state| {
-        state.level >= Level::SEGMENT_PRODUCERS
-            && state.segment(segment.spec().uid).is_some_and(|info| info.replicas.len() < state.nodes.len().min(3))
+        state.segment(segment.spec().uid).is_some_and(|info| info.replicas.len() < state.nodes.len().min(3))
     });
     let batches = has_few_replicas.then(|| segment.producer_batches(count))??;
     ProducerFilter::of(batches.into_iter().map(|batch| batch.sequence))

@@ -11,12 +11,13 @@ pub(crate) struct PeerLevels {
 }
 
 impl PeerLevels {
-    /// Stands for a release from before feature levels.
-    pub(crate) const NONE: PeerLevels =
-        PeerLevels { supported: Levels { min: Level(0), max: Level(0) }, applied: Level(0) };
-
     pub(crate) fn of(node: &LevelTracker) -> Self {
         PeerLevels { supported: node.supported(), applied: node.applied() }
+    }
+
+    /// Returns true if the node runs a release that no cluster can be upgraded from.
+    pub(crate) fn predates_first_level(self) -> bool {
+        self.supported.max < Level::FIRST
     }
 
     /// Returns true if both nodes support a level that the cluster has not passed.
@@ -34,12 +35,11 @@ mod tests {
     fn two_nodes_need_a_common_level_that_the_cluster_has_not_passed() {
         let node = |range: &str, applied| PeerLevels { supported: range.parse().unwrap(), applied: Level(applied) };
         for (one, other, expected) in [
-            (node("1", 1), node("1-2", 1), true),
-            (node("1", 1), node("1-2", 2), false),
-            (node("1", 1), node("2-3", 1), false),
+            (node("6", 6), node("6-7", 6), true),
+            (node("6", 6), node("6-7", 7), false),
+            (node("6", 6), node("7-8", 6), false),
             // A node that has just joined has applied nothing yet.
-            (node("1-2", 2), node("2-3", 1), true),
-            (node("1", 1), PeerLevels::NONE, false),
+            (node("6-7", 7), node("7-8", 6), true),
         ] {
             assert_eq!(
                 [one.is_compatible_with(other), other.is_compatible_with(one)],

@@ -18,7 +18,6 @@
 //! A caller that has not presented the cluster id gets only its [`fingerprint`] in the reply.
 
 use std::io;
-use std::ops::Range;
 
 use tokio::io::AsyncReadExt;
 use walrus_common::level::{Level, Levels};
@@ -30,8 +29,6 @@ use crate::compatibility::PeerLevels;
 const MAGIC: &[u8; 8] = b"WALRPEER";
 /// Version of the handshake. It must not change again: feature levels govern everything that follows the handshake.
 const VERSION: u32 = 10;
-/// The versions of the releases before feature levels. Their messages are the same, except that they lack `levels`.
-const VERSIONS_WITHOUT_LEVELS: Range<u32> = 8..VERSION;
 const HELLO_BYTES: usize = 68;
 const REPLY_BYTES: usize = 56;
 const ADDRESS_BYTES_MAX: usize = 300;
@@ -132,7 +129,7 @@ fn parse_begin(bytes: &[u8]) -> io::Result<(u32, Membership)> {
             "not the Walrus peer protocol; check that a client's port and the peer port are not mixed up",
         ));
     }
-    if u32_at(bytes, 8) != VERSION && !VERSIONS_WITHOUT_LEVELS.contains(&u32_at(bytes, 8)) {
+    if u32_at(bytes, 8) != VERSION {
         return Err(invalid("unknown peer protocol version"));
     }
     let mut cluster_id = [0; 16];
@@ -146,11 +143,8 @@ fn end(mut bytes: Vec<u8>, PeerLevels { supported, applied }: PeerLevels) -> Vec
     bytes
 }
 
-/// Reads the levels that end the message that began with `begin`.
-async fn read_end(stream: &mut Stream, begin: &[u8]) -> io::Result<PeerLevels> {
-    if u32_at(begin, 8) != VERSION {
-        return Ok(PeerLevels::NONE);
-    }
+/// Reads the levels that end a message.
+async fn read_end(stream: &mut Stream) -> io::Result<PeerLevels> {
     let mut bytes = [0; 12];
     stream.read_exact(&mut bytes).await?;
     let [min, max, applied] = [0, 4, 8].map(|at| Level(u32_at(&bytes, at)));
@@ -193,7 +187,7 @@ impl Hello {
         let address = String::from_utf8(address).ok().filter(|address| !address.contains(char::is_control));
         let address = address.ok_or_else(|| invalid("address is not printable"))?;
         let (from, incarnation_id, to) = (NodeId(u64_at(&bytes, 40)), u64_at(&bytes, 48), NodeId(u64_at(&bytes, 56)));
-        Ok(Hello { purpose, membership, from, incarnation_id, to, address, levels: read_end(stream, &bytes).await? })
+        Ok(Hello { purpose, membership, from, incarnation_id, to, address, levels: read_end(stream).await? })
     }
 }
 
@@ -214,7 +208,7 @@ impl HelloReply {
                 .find(|known| *known as u32 == verdict)
                 .ok_or_else(|| invalid("unknown verdict"))?;
         let (node_id, incarnation_id) = (NodeId(u64_at(&bytes, 40)), u64_at(&bytes, 48));
-        Ok(HelloReply { verdict, membership, node_id, incarnation_id, levels: read_end(stream, &bytes).await? })
+        Ok(HelloReply { verdict, membership, node_id, incarnation_id, levels: read_end(stream).await? })
     }
 }
 

@@ -274,9 +274,13 @@ impl Peers {
         self.check_verdict(address, node_id, &answer).map(|()| (stream, answer))
     }
 
-    /// Stops this node if `answer` shows that its release is too old or that its cluster was replaced.
+    /// Stops this node if `answer` shows that its release does not suit the cluster, or that its cluster was replaced.
     fn stop_if_obsolete(&self, address: &str, answer: &HelloReply) {
         match answer.verdict {
+            // Such a cluster can never reach a level of this release, so waiting would not help.
+            Verdict::Incompatible if answer.levels.predates_first_level() => {
+                self.level().refuse(answer.levels.applied);
+            }
             Verdict::Incompatible => {
                 // The node watches the tracker for a failed check.
                 let _ = self.level().check_reached(answer.levels.applied);
@@ -392,10 +396,9 @@ impl Peers {
             io::ErrorKind::InvalidData => {
                 PeerError::Tls { node_id, address: address.to_owned(), reason: format!("{error}. {TLS_REMEDY}") }
             }
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => unreachable(
-                "it closed the connection; it may be stopping, or run an older release, or its log gives the reason"
-                    .into(),
-            ),
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                unreachable("it closed the connection; it may be stopping, or its log gives the reason".into())
+            }
             _ => unreachable(error.to_string()),
         })
     }

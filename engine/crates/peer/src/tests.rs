@@ -1,7 +1,5 @@
 //! Tests of the handshake and of control connections, over real sockets.
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
 use walrus_common::platform::net::TcpListener;
 
 use super::*;
@@ -14,7 +12,7 @@ fn peers(node_id: NodeId, address: &str, of_others: &str) -> Peers {
 /// Creates a node of generation `own` whose metadata lists every node at generation `newest`.
 fn of_generations(node_id: NodeId, address: &str, of_others: &str, own: u64, newest: u64) -> Peers {
     let membership = OnceLock::from(Membership { cluster_id: 7, generation: own });
-    let level = Arc::new(LevelTracker::new("1-2".parse().expect("a range")));
+    let level = Arc::new(LevelTracker::new("6-7".parse().expect("a range")));
     let local = Local {
         node_id,
         incarnation_id: 1,
@@ -43,7 +41,7 @@ async fn bind() -> (TcpListener, String) {
 async fn a_stranger_at_a_learned_address_cannot_stop_a_node() {
     let (listener, address) = bind().await;
     let (node, stranger) = (peers(NodeId(1), "", ""), peers(NodeId(2), &address, ""));
-    stranger.level().set_applied(Level(3));
+    stranger.level().set_applied(Level(8));
     tokio::spawn(Acceptor::new(stranger, Vec::new()).0.run(listener));
     node.learn(NodeId(2), &address);
     assert!(node.connect_data(NodeId(2)).await.unwrap_err().to_string().contains("feature level"));
@@ -75,26 +73,12 @@ async fn a_node_learns_from_either_side_of_a_handshake_that_it_is_too_old() {
         tokio::spawn(Acceptor::new(calling.clone(), Vec::new()).0.run(back));
         let (old, new) = if listener_is_old { (&listening, &calling) } else { (&calling, &listening) };
         // Bypasses the range of this node, as if it were a newer release.
-        new.level().set_applied(Level(3));
+        new.level().set_applied(Level(8));
         tokio::spawn(Acceptor::new(listening.clone(), Vec::new()).0.run(listener));
         assert!(calling.connect_data(NodeId(1)).await.unwrap_err().to_string().contains("feature level"));
-        assert_eq!(old.level().refused().await.level, Level(3));
+        assert_eq!(old.level().refused().await.level, Level(8));
         assert_eq!(new.level().refusal(), None);
     }
-}
-
-/// That release rejects the reply for its version, which it reports. A closed connection would tell it nothing.
-#[tokio::test]
-async fn a_release_from_before_feature_levels_gets_a_reply_but_no_connection() {
-    let (listener, address) = bind().await;
-    let (acceptor, _requests, ..) = Acceptor::new(peers(NodeId(1), &address, ""), Vec::new());
-    tokio::spawn(acceptor.run(listener));
-    let (version, purpose) = (9_u32.to_le_bytes(), (Purpose::Control as u32).to_le_bytes());
-    let hello = [b"WALRPEER".as_slice(), &version, &purpose, &7_u128.to_le_bytes(), &[0; 36]].concat();
-    let (mut stream, mut reply) = (net::connect(&address, Duration::MAX).await.unwrap(), Vec::new());
-    stream.write_all(&hello).await.unwrap();
-    stream.read_to_end(&mut reply).await.unwrap();
-    assert_eq!([reply[8], reply[12]], [10, Verdict::Incompatible as u8]);
 }
 
 #[tokio::test]

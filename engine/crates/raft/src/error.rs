@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use walrus_common::level::{Level, UnsupportedLevel};
+use walrus_common::level::UnsupportedLevel;
 use walrus_common::types::NodeId;
 
 /// An error from the metadata layer.
@@ -39,13 +39,6 @@ pub enum MetadataError {
     /// This release does not support the cluster's feature level.
     #[error(transparent)]
     Level(#[from] UnsupportedLevel),
-    /// The cluster's feature level does not include a feature yet. Nothing has changed.
-    #[error("{feature} need feature level {needed}; upgrade all nodes, then run `walrus-cli cluster upgrade`")]
-    LevelTooLow {
-        /// The feature, as a plural.
-        feature: &'static str,
-        needed: Level,
-    },
     /// The node's flags would open a cluster that has become secure.
     #[error(
         "this cluster is in secure mode, which cannot be turned off; start the node with --security-dir and without \

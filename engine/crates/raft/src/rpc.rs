@@ -54,7 +54,7 @@ pub(crate) enum Request {
     /// Tells a voter which nodes the sender cannot use. See [`crate::exclusion`].
     Links { failing: Vec<Incarnation> },
     /// Says how slow the sender and the majority of the voters are, and asks how slow the recipient is. See
-    /// [`crate::delays`]. Needs [`Level::DELAY_REPORTS`].
+    /// [`crate::delays`].
     Delays { own: Delays, majority_ms: u32 },
     /// Asks any member for the registered peer addresses of the other nodes.
     Addresses,
@@ -101,7 +101,7 @@ pub(crate) struct Grant {
     /// The running nodes that get no lease; see [`crate::exclusion`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) excluded: Vec<NodeId>,
-    /// The failing links of those nodes, each with the excluded end first. Needs [`Level::DELAY_REPORTS`].
+    /// The failing links of those nodes, each with the excluded end first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) failing_links: Vec<(NodeId, NodeId)>,
 }

@@ -125,8 +125,6 @@ impl Api {
             "at_ms": snapshot.at_ms,
             "version": env!("CARGO_PKG_VERSION"),
             "feature_level": context.metadata.level(),
-            // Always false. The field is kept because scripts may still read it; it was true only at feature level 1.
-            "needs_upgrade": false,
             "not_ready": not_ready,
             "health": health,
             "problems": problems,

@@ -99,8 +99,8 @@ fn a_partition_with_a_leader_needs_no_election() {
 
 #[test]
 fn the_feature_level_is_shown_and_raised_as_metadata_version() {
-    let mut broker = TestBroker::start_with(|config| config.levels = "4".parse().expect("a range"));
-    broker.config.levels = "4-5".parse().expect("a range");
+    let mut broker = TestBroker::start_with(|config| config.levels = "6".parse().expect("a range"));
+    broker.config.levels = "6-7".parse().expect("a range");
     broker.restart();
     let client = &mut Client::connect(&broker);
     let levels = |client: &mut Client| {
@@ -115,11 +115,11 @@ fn the_feature_level_is_shown_and_raised_as_metadata_version() {
         client.call(&request.with_validate_only(validate_only), 2).error_code
     };
     for validate_only in [true, false] {
-        assert_eq!(levels(client), (4..=5, 4));
-        assert_eq!(update(client, "metadata.version", 6, validate_only), 95, "INVALID_UPDATE_VERSION");
+        assert_eq!(levels(client), (6..=7, 6));
+        assert_eq!(update(client, "metadata.version", 8, validate_only), 95, "INVALID_UPDATE_VERSION");
         assert_eq!(update(client, "transaction.version", 1, validate_only), 95);
-        assert_eq!(update(client, "metadata.version", 5, validate_only), 0);
+        assert_eq!(update(client, "metadata.version", 7, validate_only), 0);
     }
-    assert_eq!(levels(client), (4..=5, 5));
-    assert_eq!([true, false].map(|validate_only| update(client, "metadata.version", 4, validate_only)), [95; 2]);
+    assert_eq!(levels(client), (6..=7, 7));
+    assert_eq!([true, false].map(|validate_only| update(client, "metadata.version", 6, validate_only)), [95; 2]);
 }

@@ -89,12 +89,3 @@ fn a_request_that_is_invalid_or_only_validated_sets_no_throttle() {
     assert_eq!(client.call(&trial, 1).responses[0].error_code, 0);
     assert_eq!(reported(client, "1", LEADER), "");
 }
-
-#[test]
-fn at_level_4_a_throttle_can_be_removed_but_not_set() {
-    let broker = TestBroker::start_with(|config| config.levels = "4".parse().expect("a range"));
-    let client = &mut Client::connect(&broker);
-    assert_eq!(alter(client, "1", &[(LEADER, None)]), 0);
-    let refusal = client.call(&alter_broker_request("1", LEADER, Some("5")), 1).responses.remove(0);
-    assert!(refusal.error_message.expect("an error").contains("need feature level 5"));
-}

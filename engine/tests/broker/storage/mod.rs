@@ -4,7 +4,6 @@ mod corruption;
 mod data_directory;
 #[cfg(target_os = "linux")]
 mod disk_full;
-mod dropped_level;
 mod earlier_version;
 #[cfg(target_os = "linux")]
 mod file_systems;

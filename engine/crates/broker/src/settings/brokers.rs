@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{Command, ThrottleRates};
-use walrus_raft::MetadataError;
 
 use super::table::{Setting, UNLIMITED, number, setting};
 use super::{Change, Entry, Kind, Operation, Source, Value, apply_each, defaults, name_of};
@@ -75,13 +73,9 @@ fn plan_throttles(
         }
         Ok(())
     })?;
-    // This comes before the other checks, because Kafka's tools also delete throttles that were never set.
+    // This comes before the check of the node, because Kafka's tools also delete throttles that were never set.
     if to == from {
         return Ok(None);
-    }
-    let needed = Level::REPLICATION_THROTTLES;
-    if metadata.level() < needed {
-        return Err(MetadataError::LevelTooLow { feature: "replication throttles", needed }.into());
     }
     if let Some(unknown) = node_id.filter(|id| !metadata.view(|state| state.nodes.contains_key(id))) {
         let text = format!("the cluster has no node {unknown}; use --entity-default to throttle nodes that join later");

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics, NodeShare};
 use walrus_client::protocol::status::{GroupRow, NodeReport, RequestKind};
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_context::access::{Operation, Resource, Session, topic_of};
 use walrus_metadata::state::State;
@@ -37,10 +36,6 @@ impl Status {
         let applied = *log.context().metadata.applied().borrow();
         let mut failing = log.failures().lasting();
         failing.extend(broker.context.jobs.lasting());
-        if broker.context.metadata.level() < Level::JOB_REPORTS {
-            // A node of the previous release would reject the whole report.
-            failing.retain(|it| !matches!(it.kind, RequestKind::Job(_)));
-        }
         if broker.security.is_some() {
             // The error may name the dead-letter topic, which the reader of the report may not be allowed to describe.
             failing.iter_mut().filter(|it| it.kind == RequestKind::Deliver).for_each(|it| it.error = None);
@@ -65,8 +60,7 @@ impl Status {
             expired_certificates: expired_certificates(broker),
             unreadable_replicas: log.unreadable_replicas().len() as u64,
             failing,
-            stored_bytes: (broker.context.metadata.level() >= Level::JOB_REPORTS)
-                .then(|| log.partitions().all().iter().filter_map(|partition| log.stored_bytes(partition)).sum()),
+            stored_bytes: Some(log.partitions().all().iter().filter_map(|partition| log.stored_bytes(partition)).sum()),
         }
     }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
@@ -91,7 +90,7 @@ async fn give_up(
     let handle = segment.clone();
     // Shortening the segment would cut its summary, which tells how the transactions before the damage have ended. They
     // would all count as aborted. With placeholders up to its end, the segment keeps its count and its summary.
-    let keeps_count = log.context().metadata.level() >= Level::TRANSACTIONS_AT_GAPS && partition.is_transactional();
+    let keeps_count = partition.is_transactional();
     let own = blocking(move || match handle.examine(from)?.next {
         None if keeps_count => handle.summarized_end(),
         next => Ok(next),
@@ -177,11 +176,7 @@ async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: 
         Fetched::Batches { bytes, end_index }
     };
     let spec = segment_spec(partition.id, &partition.config(), info).into();
-    let read = if log.context().metadata.level() >= Level::REPLICATION_THROTTLES {
-        ReplicaRequest::ThrottledRead { spec, from, max_bytes: FETCH_BYTES }
-    } else {
-        ReplicaRequest::Read { spec, from, max_bytes: FETCH_BYTES }
-    };
+    let read = ReplicaRequest::ThrottledRead { spec, from, max_bytes: FETCH_BYTES };
     let mut sources: Vec<_> =
         info.replicas.iter().filter(|replica| replica.node_id != log.context().config.node_id).collect();
     // Try unresponsive nodes last, and not at all if another node is only throttled. Otherwise every fetch could first

@@ -13,7 +13,6 @@
 use std::ops::Range;
 
 use walrus_common::counts::{Holes, Loss, outside_gaps, records_between};
-use walrus_common::level::Level;
 use walrus_common::types::{Offset, PartitionId, SegmentUid};
 
 use super::segment_spec::MIRRORED_OFFSETS;
@@ -50,9 +49,7 @@ impl State {
             matches!(segment.phase, Phase::Sealed { count: is, .. } if is == count) && segment.replicas == replicas
         });
         let Some(index) = meant.filter(|_| left < count) else { return Outcome::Stale };
-        if self.level >= Level::MANIFEST_BEFORE_LOSS {
-            partition.keep_manifest_before_loss(partition.segments[index].base_offset + left);
-        }
+        partition.keep_manifest_before_loss(partition.segments[index].base_offset + left);
         partition.truncate_sealed(index, left);
         partition.changed = changed;
         Outcome::Applied(vec![true])

@@ -44,29 +44,29 @@ mod tests {
 
     #[test]
     fn a_new_cluster_starts_at_its_founders_highest_level_and_a_restart_does_not_raise_it() {
-        assert_eq!(run(&[release(1, "1-2"), release(2, "1-3")]).0.level, Level(2));
-        assert_eq!(run(&[release(1, "1"), release(1, "1-2")]).0.level, Level(1));
+        assert_eq!(run(&[release(1, "6-7"), release(2, "6-8")]).0.level, Level(7));
+        assert_eq!(run(&[release(1, "6"), release(1, "6-7")]).0.level, Level(6));
     }
 
     #[test]
     fn the_level_rises_only_once_every_node_supports_it_and_never_falls() {
-        let (mut state, _) = run(&[release(1, "1"), release(2, "1-2"), release(3, "1")]);
-        assert_eq!(state.apply(&set(2)), Outcome::BlockedBy([NodeId(1), NodeId(3)].into()));
-        state.apply(&release(1, "1-2"));
+        let (mut state, _) = run(&[release(1, "6"), release(2, "6-7"), release(3, "6")]);
+        assert_eq!(state.apply(&set(7)), Outcome::BlockedBy([NodeId(1), NodeId(3)].into()));
+        state.apply(&release(1, "6-7"));
         state.apply(&Command::LeaveNode { node_id: NodeId(3), generation: 0, lost: true });
-        assert_eq!((state.apply(&set(2)), state.level), (Outcome::BlockedBy([NodeId(3)].into()), Level(1)));
+        assert_eq!((state.apply(&set(7)), state.level), (Outcome::BlockedBy([NodeId(3)].into()), Level(6)));
         state.apply(&Command::RemoveNode { node_id: NodeId(3), generation: 0 });
         let applied = Outcome::Applied(vec![true]);
-        assert_eq!([2, 2, 1].map(|level| state.apply(&set(level))), [applied.clone(), applied, Outcome::Stale]);
-        assert_eq!(state.level, Level(2));
+        assert_eq!([7, 7, 6].map(|level| state.apply(&set(level))), [applied.clone(), applied, Outcome::Stale]);
+        assert_eq!(state.level, Level(7));
     }
 
     #[test]
     fn a_node_that_does_not_support_the_level_is_not_registered() {
-        let (mut state, _) = run(&[release(1, "1-2")]);
+        let (mut state, _) = run(&[release(1, "6-7")]);
         let before = state.clone();
-        for command in [release(1, "1"), release(2, "1"), release(2, "3-4")] {
-            assert_eq!(state.apply(&command), Outcome::UnsupportedLevel(Level(2)));
+        for command in [release(1, "6"), release(2, "6"), release(2, "8-9")] {
+            assert_eq!(state.apply(&command), Outcome::UnsupportedLevel(Level(7)));
         }
         assert_eq!(State { commands: before.commands, ..state }, before);
     }

@@ -190,7 +190,7 @@ impl State {
             Command::DeleteGroups { segment, groups } => self.delete_groups(*segment, groups),
             Command::Seek { segment, group, generation, offset } => self.seek(*segment, group, *generation, *offset),
             Command::ChangeAccess { changes, seed } => {
-                Outcome::Applied(self.access.apply(self.commands, self.level, seed, changes))
+                Outcome::Applied(self.access.apply(self.commands, seed, changes))
             }
             Command::SetLeaseLimit { ms } => {
                 self.lease_limit_ms = Some(*ms);

@@ -25,7 +25,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use walrus_common::collections::{CollectOrdered, SmallMap, SortCold};
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::types::{Delays, NodeId};
 use walrus_store::STALL_TIMEOUT;
 
@@ -120,15 +119,9 @@ impl DelayTable {
 }
 
 impl RaftNode {
-    /// Returns true if there are other nodes, and they understand reports of delays.
-    pub(crate) fn compares_delays(&self) -> bool {
-        !self.is_alone() && self.view.read(|state| state.level >= Level::DELAY_REPORTS)
-    }
-
-    /// Returns true if other nodes would serve this node's partitions with much less than `delay`. Nodes of an older
-    /// feature level cannot be asked, and are assumed to be healthy.
+    /// Returns true if other nodes would serve this node's partitions with much less than `delay`.
     pub(crate) fn others_can_do_better(&self, delay: Duration) -> bool {
-        if !self.compares_delays() || injected_bugs::is_on(Bug::SlowMajorityGivesUp) {
+        if self.is_alone() || injected_bugs::is_on(Bug::SlowMajorityGivesUp) {
             return !self.is_alone();
         }
         self.delays.is_outpaced(delay, &self.voters().into_iter().map(node_of).collect_ordered())
@@ -138,7 +131,7 @@ impl RaftNode {
     pub(crate) fn compare_delays(self: &Arc<Self>) {
         let own = self.delays.own();
         let mut majority = Duration::ZERO;
-        if own.longest() >= SLOW && self.compares_delays() {
+        if own.longest() >= SLOW && !self.is_alone() {
             let voters = self.voters().into_iter().map(node_of).collect_ordered();
             majority = self.delays.majority_delay(self.node_id, &voters);
             for node_id in self.view.read(|state| state.nodes.keys().copied().collect::<Vec<_>>()) {

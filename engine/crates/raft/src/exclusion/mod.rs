@@ -27,7 +27,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::{Incarnation, State};
 
@@ -145,8 +144,6 @@ impl Links {
             voters: nodes.intersection(voters).count(),
             replicas: nodes.iter().map(|node_id| totals.replicas_on(*node_id)).sum(),
         };
-        // All voters must choose the same end, or both ends lose their leases. Those of an older release ignore costs.
-        let cost = |nodes: &_| if state.level >= Level::DELAY_REPORTS { cost(nodes) } else { choice::Cost::default() };
         let chosen = choice::choose(&links, &dead, leader, cost, leaves_majority);
         inner.links = links;
         inner.excluded.retain(|node_id, it| chosen.contains(node_id) && state.is_current(*node_id, it.incarnation_id));

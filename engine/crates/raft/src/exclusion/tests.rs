@@ -153,8 +153,6 @@ fn a_new_node_that_cannot_reach_a_voter_is_excluded_and_both_ends_are_named() {
     let mut scene = Scene::new();
     scene.probe(&[]);
     scene.report(4, &[3]);
-    assert_eq!(scene.excluded(), [3], "as the voters of the previous release choose");
-    scene.state.level = Level::DELAY_REPORTS;
     assert_eq!(scene.excluded(), [4]);
     assert_eq!(scene.links.failing_links(), [], "it may have stopped since");
     scene.report(4, &[3]);

@@ -10,7 +10,6 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::Notify;
 use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::NodeId;
 use walrus_metadata::balance::Leases;
@@ -292,8 +291,7 @@ impl RaftNode {
         let length_ms = to_ms(length.ok_or(Rejection::NotLeader)?);
         let term = self.granter.term().ok_or(Rejection::NotLeader)?;
         let unreachable = self.view.read(|state| self.liveness.list(state, term, self.clock.now()));
-        let names_links = self.view.read(|state| state.level >= Level::DELAY_REPORTS);
-        let failing_links = if names_links { self.links.failing_links() } else { Vec::new() };
+        let failing_links = self.links.failing_links();
         Ok(Grant { index, length_ms, unreachable, excluded: self.links.half_broken(), failing_links })
     }
 }

@@ -130,7 +130,7 @@ pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>, mut disk_test: DiskTe
         let is_overdue = store.is_stalled(now) | raft_node.log.is_stalled(now, store.backlog_bytes());
         let disk_wait = store.longest_wait(now).max(raft_node.log.longest_wait(now));
         let threads_wait = self_check.request_threads.get().map_or(Duration::ZERO, |runtime| probe.delay(runtime, now));
-        let tested = disk_test.poll(raft_node.delays.needs_test_writes() && raft_node.compares_delays());
+        let tested = disk_test.poll(raft_node.delays.needs_test_writes() && !raft_node.is_alone());
         let own = Delays { disk_ms: to_ms(disk_wait.max(tested)), threads_ms: to_ms(threads_wait) };
         raft_node.delays.update(own, raft_node.delay_report_lifetime());
         raft_node.compare_delays();

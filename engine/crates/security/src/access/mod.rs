@@ -12,7 +12,6 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::collections::SortCold;
-use walrus_common::level::Level;
 
 use crate::acl::{Acl, Index, Rules};
 use crate::quota::{Entity, QuotaKind, Quotas};
@@ -118,17 +117,17 @@ impl Access {
     pub const USERS_MAX: usize = 10_000;
     pub const ACLS_MAX: usize = 20_000;
 
-    /// Applies the metadata command with this `number` at the cluster's `level`. Returns one flag per change, which is
-    /// false if it was skipped.
-    pub fn apply(&mut self, number: u64, level: Level, seed: &Secret, changes: &[Change]) -> Vec<bool> {
+    /// Applies the metadata command with this `number`. Returns one flag per change, which is false
+    /// if it was skipped.
+    pub fn apply(&mut self, number: u64, seed: &Secret, changes: &[Change]) -> Vec<bool> {
         self.version = number;
         self.seed.get_or_insert_with(|| seed.clone());
-        changes.iter().map(|change| self.apply_one(change, level)).collect()
+        changes.iter().map(|change| self.apply_one(change)).collect()
     }
 
-    fn apply_one(&mut self, change: &Change, level: Level) -> bool {
+    fn apply_one(&mut self, change: &Change) -> bool {
         match change {
-            Change::SetCredentials { user, credentials } => self.set_credentials(user, credentials, level),
+            Change::SetCredentials { user, credentials } => self.set_credentials(user, credentials),
             Change::DeleteCredentials { user, scrams } => self.delete_credentials(user, scrams),
             Change::CreateAcl(acl) => {
                 self.acls.contains(acl) || self.acls.len() < Self::ACLS_MAX && self.acls.insert(acl.clone())
@@ -139,7 +138,7 @@ impl Access {
         }
     }
 
-    fn set_credentials(&mut self, name: &str, credentials: &[Credential], level: Level) -> bool {
+    fn set_credentials(&mut self, name: &str, credentials: &[Credential]) -> bool {
         if self.users.len() >= Self::USERS_MAX && !self.users.contains_key(name) {
             return false;
         }
@@ -150,9 +149,7 @@ impl Access {
             user.credentials.push(credential.clone());
         }
         user.credentials.sort_cold_by_key(Credential::scram);
-        if level >= Level::NEWEST_PASSWORD {
-            user.superseded = user.credentials.iter().find(|old| !credentials.contains(old)).map(Credential::scram);
-        }
+        user.superseded = user.credentials.iter().find(|old| !credentials.contains(old)).map(Credential::scram);
         true
     }
 

@@ -25,7 +25,7 @@ fn read_acl(topic: &str) -> Change {
 }
 
 fn apply(access: &mut Access, changes: &[Change]) -> Vec<bool> {
-    access.apply(access.version + 1, Level::NEWEST_PASSWORD, &Secret::random().unwrap(), changes)
+    access.apply(access.version + 1, &Secret::random().unwrap(), changes)
 }
 
 #[test]

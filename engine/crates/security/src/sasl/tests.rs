@@ -14,7 +14,7 @@ fn setup(scrams: &[Scram]) -> (Logins, Access) {
     let credentials = scrams.iter().map(|scram| Credential::from_password(*scram, &Password::new(PASSWORD)).unwrap());
     let change = Change::SetCredentials { user: USER.into(), credentials: credentials.collect() };
     let mut access = Access::default();
-    access.apply(7, Level::NEWEST_PASSWORD, &Secret::random().unwrap(), &[change]);
+    access.apply(7, &Secret::random().unwrap(), &[change]);
     (Logins::new(&Password::new("root")).unwrap(), access)
 }
 
@@ -132,20 +132,16 @@ async fn a_login_that_names_no_variant_takes_only_the_newest_password() {
     let seed = Secret::random().unwrap();
     for [changed, other] in [[Scram::Sha256, Scram::Sha512], [Scram::Sha512, Scram::Sha256]] {
         let mut node = setup(&Scram::ALL);
-        node.1.apply(8, Level::NEWEST_PASSWORD, &seed, &[set(changed, "new")]);
+        node.1.apply(8, &seed, &[set(changed, "new")]);
         assert_eq!(log_in(&node, Mechanism::Plain, USER, PASSWORD).await, Err(WRONG_PASSWORD));
         assert!(log_in(&node, Mechanism::Plain, USER, "new").await.is_ok());
 
         let delete = Change::DeleteCredentials { user: USER.into(), scrams: vec![changed] };
-        node.1.apply(9, Level::NEWEST_PASSWORD, &seed, &[delete]);
+        node.1.apply(9, &seed, &[delete]);
         assert_eq!(log_in(&node, Mechanism::Plain, USER, PASSWORD).await, Err(NEWEST_DELETED));
-        node.1.apply(10, Level::NEWEST_PASSWORD, &seed, &[set(other, "newer")]);
+        node.1.apply(10, &seed, &[set(other, "newer")]);
         assert!(log_in(&node, Mechanism::Plain, USER, "newer").await.is_ok());
     }
-    // The previous release must be able to read the state.
-    let (_, mut access) = setup(&Scram::ALL);
-    access.apply(8, Level(2), &seed, &[set(Scram::Sha256, "new")]);
-    assert_eq!(access.users[USER].superseded, None);
 }
 
 #[test]
@@ -157,6 +153,6 @@ fn a_cached_password_is_forgotten_when_it_changes() {
     cache.insert(&principal, &Password::new(PASSWORD), &access);
     assert_eq!(find(PASSWORD, &access), Some(principal));
     assert_eq!(find("wrong", &access), None);
-    access.apply(8, Level::NEWEST_PASSWORD, &Secret::random().unwrap(), &[set(Scram::Sha512, "new")]);
+    access.apply(8, &Secret::random().unwrap(), &[set(Scram::Sha512, "new")]);
     assert_eq!(find(PASSWORD, &access), None);
 }

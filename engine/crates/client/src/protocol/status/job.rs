@@ -51,7 +51,7 @@ job_kinds! {
 }
 
 impl From<JobKind> for RequestKind {
-    /// Two jobs have problems and runbooks of their own, which feature level 4 already knows.
+    /// Two jobs have problems and runbooks of their own.
     fn from(job: JobKind) -> Self {
         match job {
             JobKind::Offload => RequestKind::Offload,

@@ -85,7 +85,7 @@ pub enum RequestKind {
     Offload,
     /// Delivers a share group's dead records to its dead-letter topic.
     Deliver,
-    /// Any other background job. Needs feature level 5.
+    /// Any other background job.
     Job(JobKind),
 }
 

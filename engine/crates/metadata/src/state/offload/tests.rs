@@ -178,7 +178,6 @@ fn gaps_within_segments_never_overlap_and_are_recorded_only_where_they_can_be() 
 #[test]
 fn a_manifest_with_older_files_of_lost_records_is_kept_until_the_loss_is_accepted() {
     let mut fixture = Fixture::new();
-    fixture.state.level = walrus_common::level::Level::MANIFEST_BEFORE_LOSS;
     fixture.offload(25, 0);
     let before = fixture.info().offloaded.clone();
     fixture.state.named_mut("t").compaction.swaps = 1;

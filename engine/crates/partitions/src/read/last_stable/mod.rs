@@ -15,7 +15,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_context::error::BrokerError;
 use walrus_metadata::state::Command;
@@ -237,9 +236,6 @@ pub(crate) async fn outcomes_here(
 /// Adds the transactions that end at a gap to the partition's reported loss, unless it includes them already.
 async fn report_aborts_at_gaps(log: &Log, partition: &Partition, outcomes: &Outcomes) -> Result<(), BrokerError> {
     let metadata = &log.context.metadata;
-    if metadata.level() < Level::TRANSACTIONS_AT_GAPS {
-        return Ok(());
-    }
     for offsets in outcomes.aborted.iter().map(|aborted| aborted.first_offset..aborted.end) {
         if metadata.view(|state| state.partition_by_id(partition.id).is_some_and(|it| it.is_unreported_abort(&offsets)))
         {

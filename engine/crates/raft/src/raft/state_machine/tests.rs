@@ -196,26 +196,26 @@ async fn nothing_is_applied_or_saved_beyond_an_unsupported_level() {
     let dir = tempfile::tempdir().expect("temp dir");
     let open = |levels: &str| StateMachine::open(&dir.path().join("snapshot"), levels.parse().expect("is a range"));
     let commands =
-        [vec![release(1, "1"), release(1, "1-2")], vec![Command::SetLevel { level: Level(2) }, create_topic("t", 1)]];
+        [vec![release(1, "6"), release(1, "6-7")], vec![Command::SetLevel { level: Level(7) }, create_topic("t", 1)]];
     let entries = (1..).zip(commands).map(|(index, commands)| Entry {
         payload: EntryPayload::Normal(Batch { commands, ..Batch::default() }),
         ..entry(1, index, "")
     });
     let entries: Vec<Entry> = entries.collect();
-    let mut old = open("1").expect("creates");
+    let mut old = open("6").expect("creates");
     old.apply_all(entries.clone()).expect_err("stops Raft");
-    assert_eq!(old.view.level.refusal().map(|refusal| refusal.level), Some(Level(2)));
+    assert_eq!(old.view.level.refusal().map(|refusal| refusal.level), Some(Level(7)));
     assert_eq!((*old.view.index().borrow(), old.view.read(|state| state.topics.len())), (1, 0));
     assert!(old.build_snapshot().await.is_err());
 
-    let mut new = open("1-2").expect("opens");
+    let mut new = open("6-7").expect("opens");
     new.apply_all(entries).expect("applies");
     assert!(new.view.needs_snapshot());
     let Snapshot { meta, snapshot } = new.build_snapshot().await.expect("builds");
     assert!(!new.view.needs_snapshot());
     old.install_snapshot(&meta, snapshot).await.expect_err("is too new");
-    assert!(matches!(open("1"), Err(MetadataError::Level(UnsupportedLevel { level: Level(2), .. }))));
-    assert_eq!(open("2-3").expect("opens").view.level.applied(), Level(2));
+    assert!(matches!(open("6"), Err(MetadataError::Level(UnsupportedLevel { level: Level(7), .. }))));
+    assert_eq!(open("7-8").expect("opens").view.level.applied(), Level(7));
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use super::*;
 use crate::protocol::metrics::BrokerMetrics;
 use crate::protocol::status::Condition;
 
-const LEVEL: Level = Level(5);
+const LEVEL: Level = Level(7);
 
 /// Returns the report of node 1 on three healthy nodes, after `change` has edited it.
 fn cluster(change: impl FnOnce(&mut ClusterReport)) -> ClusterReport {
@@ -78,7 +78,7 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
         (Kind::RecordsLost, Degraded, with_partitions(|it| it.lost.add(name))),
         (Kind::SecurityHalfOpen, Healthy, cluster(|it| it.half_open = true)),
         (Kind::NodeLeaving, Healthy, cluster(|it| it.nodes[1].leaving = true)),
-        (Kind::UpgradePending, Healthy, cluster(|it| it.level = Level(4))),
+        (Kind::UpgradePending, Healthy, cluster(|it| it.level = Level(6))),
     ];
     assert_eq!(cases.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>(), Kind::ALL);
     for (kind, health, cluster) in cases {
