@@ -1,5 +1,7 @@
 //! Tests that a node whose release does not support the cluster's feature level finds that out and names the level.
 
+use std::io::{self, Write};
+use std::net::TcpListener;
 use std::num::NonZeroU64;
 
 use walrus_common::level::Level;
@@ -8,7 +10,7 @@ use walrus_metadata::state::{Command, Outcome};
 use walrus_raft::{MetadataError, Setup};
 use walrus_security::Scram;
 use walrus_security::access::{Change, ChangeError};
-use walrus_security::quota::QuotaKind;
+use walrus_security::quota::{Entity, QuotaKind};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::{MetadataCluster, create, open, propose};
@@ -86,11 +88,35 @@ fn a_node_that_is_too_new_or_too_old_is_not_admitted() {
 }
 
 #[test]
+fn a_node_that_is_told_to_join_a_cluster_of_0_5_0_gives_up_and_names_the_remedy() {
+    let old_node = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let join = vec![old_node.local_addr().expect("is bound").to_string()];
+    std::thread::spawn(move || {
+        let version_and_verdict = [10, 4].map(u32::to_le_bytes).concat();
+        let levels = [4, 5, 5].map(u32::to_le_bytes).concat();
+        let reply = [b"WALRPEER".as_slice(), &version_and_verdict, &[1; 40], &levels].concat();
+        let (mut stream, _) = old_node.accept()?;
+        stream.write_all(&reply)?;
+        io::copy(&mut stream, &mut io::sink())
+    });
+
+    let cluster = MetadataCluster::start(1);
+    let opened = open(Setup { join, ..cluster.setup(NodeId(2), &[]) });
+
+    let error = opened.map(drop).expect_err("is refused").to_string();
+    assert!(error.contains("at feature level 5") && error.contains("`walrus-cli mirror`"), "{error}");
+    assert!(!cluster.dir(NodeId(2)).join("cluster.json").exists());
+}
+
+#[test]
 fn a_large_change_of_access_has_a_result_for_each_part() {
     let cluster = MetadataCluster::start(1);
     let node = &cluster.nodes[&NodeId(1)];
-    let quota =
-        |user: String| Change::SetQuota { user: Some(user), kind: QuotaKind::Produce, rate: NonZeroU64::new(1) };
+    let quota = |user: String| Change::SetQuota {
+        entity: Entity::User(Some(user)),
+        kind: QuotaKind::Produce,
+        rate: NonZeroU64::new(1),
+    };
     // More than fits into one command.
     let mut changes: Vec<Change> = (0..1000).map(|number| quota(format!("{number:\\>1024}"))).collect();
     changes[1] = quota(String::new());

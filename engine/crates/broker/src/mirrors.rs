@@ -68,7 +68,7 @@ pub async fn promote(broker: &Arc<Broker>, name: &str, source: &str, ends: Vec<O
         if !ends.is_empty() {
             changes.push(ConfigChange::PromotedEnds(ends));
         }
-        let command = Command::ConfigureTopic { name: name.to_owned(), id, configured: Some(configured), changes };
+        let command = Command::ConfigureTopic { name: name.to_owned(), id, configured, changes };
         topics::propose_and_apply(broker, command).await?;
     }
     topics::wait_until_in_effect(broker, Some(name)).await

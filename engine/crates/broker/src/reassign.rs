@@ -153,7 +153,7 @@ fn validate(
     let resize = is_resized.then(|| Command::ConfigureTopic {
         name: name.to_owned(),
         id: topic.id,
-        configured: Some(topic.configured),
+        configured: topic.configured,
         changes: vec![ConfigChange::Replace(Box::new(TopicConfig { replicas, ..topic.config.clone() }))],
     });
     Ok(Plan { resize, assignments: planned })

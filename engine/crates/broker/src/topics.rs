@@ -304,7 +304,7 @@ pub async fn configure(
     let found = broker
         .context
         .metadata
-        .view(|state| state.topics.get(name).map(|topic| (topic.id, Some(topic.configured), topic.config.clone())));
+        .view(|state| state.topics.get(name).map(|topic| (topic.id, topic.configured, topic.config.clone())));
     let (id, configured, current) = found.ok_or_else(|| BrokerError::unknown_topic(name))?;
 
     let config = super::owner::alter(broker, current.clone(), changes)?;

@@ -202,8 +202,7 @@ async fn close(log: &Arc<Log>, partition: &Partition, segment: &Segment) -> Resu
         next: Placement::default(),
         cursors: partition.cursors().final_positions().await,
         hands_over: is_stuck || log.context.shutdown.is_leaving(),
-        max_time_ms: Some(segment.max_time_ms(count)),
-        ahead_ms: None,
+        max_time_ms: segment.max_time_ms(count),
         holes: segment.holes(count),
         producers: crate::producer_replay::filter_for_seal(log, segment, count),
         // Sending a last stable offset makes the partition transactional, so send one only if this node has transaction

@@ -3,8 +3,7 @@
 //! The first byte of a data connection gives its [`Purpose`]. Each request and each response is then one frame:
 //!
 //! ```text
-//! status     │ u32 length of the rest │ 1 │ JSON │
-//! all others │ u32 length of the rest │ 8 │ u32 JSON length │ JSON │ attachment: batches or records ...
+//! │ u32 length of the rest │ 8 │ u32 JSON length │ JSON │ attachment: batches or records ...
 //! ```
 
 use std::io;
@@ -21,9 +20,7 @@ use crate::frame::{BadMessage, read_frame};
 use crate::rpc::RpcPool;
 use crate::{DataConnection, Peers};
 
-/// The kind of the frames of [`Purpose::Status`].
-const JSON: u8 = 1;
-/// The kind of all other frames.
+/// The kind of the frames.
 const JSON_WITH_ATTACHMENT: u8 = 8;
 
 /// The purpose of a data connection, sent as its first byte.
@@ -102,7 +99,7 @@ impl Services {
                 Some(connection) => connection,
                 None => pool.connect(node_id).await?,
             };
-            self.call_on::<S>(connection, &encode(S::PURPOSE, request, &[])).await
+            self.call_on::<S>(connection, &encode(request, &[])).await
         };
         Ok(tokio::time::timeout(self.peers.backoff().scale(request.timeout()), called).await??.0)
     }
@@ -118,7 +115,7 @@ impl Services {
     ) -> io::Result<(S::Response, Bytes)> {
         let pool = self.pool(S::PURPOSE);
         let called = async {
-            let frame = encode(S::PURPOSE, request, attachment);
+            let frame = encode(request, attachment);
             if let Some(connection) = pool.take_current(node_id)
                 && let Ok(response) = self.call_on::<S>(connection, &frame).await
             {
@@ -137,7 +134,7 @@ impl Services {
         frame: &[u8],
     ) -> io::Result<(S::Response, Bytes)> {
         let pool = self.pool(S::PURPOSE);
-        let response = decode(S::PURPOSE, pool.exchange(&mut connection, frame).await?).map_err(io::Error::other)?;
+        let response = decode(pool.exchange(&mut connection, frame).await?).map_err(io::Error::other)?;
         pool.keep(connection);
         Ok(response)
     }
@@ -156,38 +153,31 @@ where
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
     while let Some(frame) = read_frame(&mut stream, &mut input).await? {
-        let (request, attachment) = decode(S::PURPOSE, frame).map_err(io::Error::other)?;
+        let (request, attachment) = decode(frame).map_err(io::Error::other)?;
         let Some((response, attachment)) = answer(request, attachment).await else { break };
-        stream.send(&encode(S::PURPOSE, &response, &attachment)).await?;
+        stream.send(&encode(&response, &attachment)).await?;
     }
     Ok(())
 }
 
-fn encode(purpose: Purpose, message: &impl Serialize, attachment: &[u8]) -> Vec<u8> {
+fn encode(message: &impl Serialize, attachment: &[u8]) -> Vec<u8> {
     // Serializing plain data with string keys cannot fail.
     let json = serde_json::to_vec(message).unwrap_or_default();
     let mut frame = Vec::with_capacity(PREFIX_BYTES + 5 + json.len() + attachment.len());
-    if purpose == Purpose::Status {
-        assert!(attachment.is_empty(), "the console's frames have no attachment");
-        put_prefix(&mut frame, 1 + json.len());
-        frame.put_u8(JSON);
-    } else {
-        put_prefix(&mut frame, 5 + json.len() + attachment.len());
-        frame.put_u8(JSON_WITH_ATTACHMENT);
-        frame.put_u32_le(json.len() as u32);
-    }
+    put_prefix(&mut frame, 5 + json.len() + attachment.len());
+    frame.put_u8(JSON_WITH_ATTACHMENT);
+    frame.put_u32_le(json.len() as u32);
     frame.put_slice(&json);
     frame.put_slice(attachment);
     frame
 }
 
 /// Decodes the kind and body of a frame into a request or response, and its attachment.
-pub fn decode<T: DeserializeOwned>(purpose: Purpose, (kind, mut body): (u8, Bytes)) -> Result<(T, Bytes), BadMessage> {
-    let json_bytes = match (purpose, kind) {
-        (Purpose::Status, _) => body.len(),
-        (_, JSON_WITH_ATTACHMENT) => body.try_get_u32_le().map_err(|_| BadMessage)? as usize,
-        _ => return Err(BadMessage),
-    };
+pub fn decode<T: DeserializeOwned>((kind, mut body): (u8, Bytes)) -> Result<(T, Bytes), BadMessage> {
+    if kind != JSON_WITH_ATTACHMENT {
+        return Err(BadMessage);
+    }
+    let json_bytes = body.try_get_u32_le().map_err(|_| BadMessage)? as usize;
     let message = serde_json::from_slice(body.get(..json_bytes).ok_or(BadMessage)?).map_err(|_| BadMessage)?;
     body.advance(json_bytes);
     Ok((message, body))
@@ -200,13 +190,9 @@ mod tests {
 
     #[test]
     fn frames_keep_their_bytes() {
-        for (purpose, attachment, bytes) in [
-            (Purpose::Status, &b""[..], &b"\x03\0\0\0\x0142"[..]),
-            (Purpose::Call, b"xyz", b"\x0a\0\0\0\x08\x02\0\0\x0042xyz"),
-        ] {
-            assert_eq!(encode(purpose, &42, attachment), bytes);
-            let frame = next_frame(&mut BytesMut::from(bytes)).expect("is valid").expect("is complete");
-            assert_eq!(decode(purpose, frame), Ok((42, Bytes::from_static(attachment))));
-        }
+        let bytes = b"\x0a\0\0\0\x08\x02\0\0\x0042xyz".as_slice();
+        assert_eq!(encode(&42, b"xyz"), bytes);
+        let frame = next_frame(&mut BytesMut::from(bytes)).expect("is valid").expect("is complete");
+        assert_eq!(decode(frame), Ok((42, Bytes::from_static(b"xyz"))));
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of the handshake and of control connections, over real sockets.
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use walrus_common::platform::net::TcpListener;
 
 use super::*;
@@ -79,6 +80,27 @@ async fn a_node_learns_from_either_side_of_a_handshake_that_it_is_too_old() {
         assert_eq!(old.level().refused().await.level, Level(8));
         assert_eq!(new.level().refusal(), None);
     }
+}
+
+/// That release exits when it reads the level in the reply. A closed connection would tell it nothing.
+#[tokio::test]
+async fn a_node_of_0_5_0_that_asks_to_join_is_told_the_level_and_gets_no_connection() {
+    let (listener, address) = bind().await;
+    let node = peers(NodeId(1), &address, "");
+    let (acceptor, _requests, ..) = Acceptor::new(node.clone(), Vec::new());
+    tokio::spawn(acceptor.run(listener));
+
+    let version_and_purpose = [10, Purpose::Join as u32].map(u32::to_le_bytes).concat();
+    let levels = [4, 5, 1].map(u32::to_le_bytes).concat();
+    let hello = [b"WALRPEER".as_slice(), &version_and_purpose, &[0; 52], &levels].concat();
+    let mut stream = net::connect(&address, Duration::MAX).await.unwrap();
+    stream.write_all(&hello).await.unwrap();
+
+    let mut reply = Vec::new();
+    stream.read_to_end(&mut reply).await.unwrap();
+    assert_eq!(reply[12], Verdict::Incompatible as u8);
+    assert_eq!(reply[64..], 6_u32.to_le_bytes());
+    assert_eq!(node.level().refusal(), None);
 }
 
 #[tokio::test]

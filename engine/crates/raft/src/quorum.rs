@@ -15,7 +15,7 @@ use crate::{Metadata, node_of};
 
 /// One node's view of the group. The ids are Raft ids: see [`node_of`].
 ///
-/// The fields are those of the metrics of openraft 0.9, which the reply to `METRICS` has always had.
+/// The fields are those that the original Walrus's clients expect in the reply to `METRICS`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RaftMetrics {
     /// The reason if Raft has stopped.

@@ -25,11 +25,10 @@ pub(crate) enum Request {
     Vote { target: RaftId, request: Candidacy },
     /// Asks whether the recipient would grant that vote, and changes nothing. The reply is [`Reply::Vote`].
     PreVote { target: RaftId, request: Candidacy },
-    /// Tells a voter that the leader `from` hands over to `to`, which campaigns once it holds `last_log_id`. The reply
-    /// is [`Reply::Elect`].
+    /// Tells a voter that the leader `from` hands over to `to`, which campaigns once it holds `last_log_id`.
     TransferLeadership { target: RaftId, from: Vote, to: RaftId, last_log_id: Option<LogId> },
     /// A chunk of a Raft snapshot. Its data follows the JSON.
-    Snapshot { target: RaftId, piece: SnapshotChunk },
+    Snapshot { target: RaftId, chunk: SnapshotChunk },
     /// Asks the Raft leader to commit a command.
     Propose(Command),
     /// Asks the Raft leader for the index that the sender must apply to see every committed entry.
@@ -46,9 +45,6 @@ pub(crate) enum Request {
         /// True if the sender is shutting down, so that it should get no new segments.
         stopping: bool,
     },
-    /// Asks a follower to start an election, as part of a leadership transfer. Only a node of 0.4.0 that has not
-    /// applied level 4 yet sends it.
-    Elect { target: RaftId },
     /// Tests a link. The recipient echoes the text.
     Probe(String),
     /// Tells a voter which nodes the sender cannot use. See [`crate::exclusion`].
@@ -76,7 +72,7 @@ pub(crate) enum Reply {
     Join(Result<Joined, Rejection>),
     /// The reply to a `Join` from a node that does not support the cluster's feature level. It carries that level.
     UnsupportedLevel(Level),
-    Elect,
+    TransferLeadership,
     Probe(String),
     /// Whether the voter excludes the sender.
     Links {
@@ -196,7 +192,7 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<(T, &[u8]), String> {
 impl Request {
     pub(crate) fn encode(mut self) -> Vec<u8> {
         let tail = match &mut self {
-            Request::Snapshot { piece, .. } => std::mem::take(&mut piece.data),
+            Request::Snapshot { chunk, .. } => std::mem::take(&mut chunk.data),
             _ => Vec::new(),
         };
         encode(&self, &tail)
@@ -204,8 +200,8 @@ impl Request {
 
     pub(crate) fn decode(body: &[u8]) -> Result<Self, String> {
         let (mut request, tail) = decode(body)?;
-        if let Request::Snapshot { piece, .. } = &mut request {
-            piece.data = tail.to_vec();
+        if let Request::Snapshot { chunk, .. } = &mut request {
+            chunk.data = tail.to_vec();
         }
         Ok(request)
     }

@@ -16,7 +16,6 @@ use walrus_coordinators::state_log::{NotLeader, StateLog};
 use walrus_metadata::state::{Command, Outcome};
 use walrus_partitions::partition::{AppendState, Partition, Route};
 use walrus_partitions::read::ReadRequest;
-use walrus_raft::Metadata;
 use walrus_store::disk::faulty::FaultDisk;
 
 use crate::nodes::{Running, eventually};
@@ -51,9 +50,9 @@ impl StateMachine for Map {
         Entry { key: Some(key.clone().into()), value: Some(value.clone().into()), headers: Vec::new() }
     }
 
-    fn decode(entry: &Entry, _: u64, _: &Metadata) -> Option<Vec<Self::Event>> {
+    fn decode(entry: &Entry) -> Option<Self::Event> {
         let text = |bytes: &Option<Vec<u8>>| String::from_utf8(bytes.clone()?).ok();
-        Some(vec![(text(&entry.key)?, text(&entry.value).filter(|value| value != UNKNOWN)?)])
+        Some((text(&entry.key)?, text(&entry.value).filter(|value| value != UNKNOWN)?))
     }
 
     fn apply(&mut self, (key, value): Self::Event, _: Instant) {

@@ -16,7 +16,7 @@ use walrus_common::records::kafka::RecordBatch;
 use walrus_common::types::{Offset, SegmentUid, TopicSettings};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_context::jobs::JobKind;
-use walrus_metadata::state::{Command, ConfigChange, PartitionInfo};
+use walrus_metadata::state::{Command, ConfigChange, PartitionInfo, TopicInfo};
 use walrus_partitions::append::{BatchOptions, Payload};
 use walrus_partitions::bucket_cache::PART_BYTES;
 use walrus_partitions::partition::Partition;
@@ -85,10 +85,11 @@ impl Fixture {
     }
 
     fn set(&self, settings: &[(&str, &str)]) {
-        let mut config = self.node.context().metadata.view(|state| state.topics["t"].config.clone());
+        let TopicInfo { id, configured, mut config, .. } =
+            self.node.context().metadata.view(|state| state.topics["t"].clone());
         settings.iter().for_each(|(name, value)| config.set(name, Some(value)));
         let changes = vec![ConfigChange::Replace(Box::new(config))];
-        self.propose(Command::ConfigureTopic { name: "t".into(), id: self.info().id, configured: None, changes });
+        self.propose(Command::ConfigureTopic { name: "t".into(), id, configured, changes });
     }
 
     /// Fills segments with batches of one record.

@@ -6,7 +6,7 @@ use tempfile::tempdir;
 use walrus_bucket::Bucket;
 use walrus_bucket::memory::MemoryObjects;
 use walrus_common::types::TopicSettings;
-use walrus_metadata::state::{Command, ConfigChange, PartitionInfo};
+use walrus_metadata::state::{Command, ConfigChange, PartitionInfo, TopicInfo};
 
 use crate::nodes::{RECORDS, Running, eventually};
 
@@ -15,10 +15,11 @@ fn info(node: &Running, topic: &str) -> PartitionInfo {
 }
 
 fn set(node: &Running, topic: &str, settings: &[(&str, &str)]) {
-    let mut config = node.context().metadata.view(|state| state.topics[topic].config.clone());
+    let TopicInfo { id, configured, mut config, .. } =
+        node.context().metadata.view(|state| state.topics[topic].clone());
     settings.iter().for_each(|(name, value)| config.set(name, Some(value)));
     let changes = vec![ConfigChange::Replace(Box::new(config))];
-    let command = Command::ConfigureTopic { name: topic.into(), id: info(node, topic).id, configured: None, changes };
+    let command = Command::ConfigureTopic { name: topic.into(), id, configured, changes };
     node.context().metadata.propose_blocking(command).expect("is committed");
     node.runtime.block_on(node.log().wait_reconciled());
 }

@@ -21,12 +21,12 @@ fn a_node_without_a_lease_does_not_report_other_disks_as_lost() {
     let last = log.partitions().get("t").expect("is there").chain().last().segment.clone().expect("is led here");
     let spec = Spec::from(*last.spec());
     let ask = |call: ReplicaRequest| node.runtime.block_on(answer(log, call, &Bytes::new())).0;
-    let held = || ask(ReplicaRequest::Held { spec, disk_id: "another".into(), count: 5 });
+    let next_intact = || ask(ReplicaRequest::NextIntact { spec, disk_id: "another".into(), from: 0 });
     let fenced = || ask(ReplicaRequest::Fence { segments: vec![(spec, "another".into())] });
-    assert!(matches!(held(), ReplicaResponse::Held(0)));
+    assert!(matches!(next_intact(), ReplicaResponse::NextIntact(None)));
     assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Ok(FenceReply::Unknown)]));
     log.context().lease.revoke();
-    assert!(matches!(held(), ReplicaResponse::Failed { .. }));
+    assert!(matches!(next_intact(), ReplicaResponse::Failed { .. }));
     assert!(matches!(fenced(), ReplicaResponse::Fenced(answers) if answers == [Err(Epoch::NONE)]));
 }
 

@@ -196,7 +196,7 @@ pub(super) fn number<T: FromStr>(value: Option<&str>) -> Option<T> {
     value?.parse().ok()
 }
 
-/// Reports a value that `REGISTER` or an older version stored without an override.
+/// Reports a value that `REGISTER` has stored without an override.
 fn registered(value: Option<impl ToString>) -> Option<(String, Source)> {
     value.map(|value| (value.to_string(), Source::Topic))
 }

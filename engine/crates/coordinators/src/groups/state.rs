@@ -17,7 +17,7 @@ use walrus_raft::Metadata;
 use super::consumer::{ConsumerGroup, Shared};
 use super::group::Group;
 use super::pending::PendingOffsets;
-use super::records::{Event, LegacyEvent, StoredOffset, TopicPartition};
+use super::records::{Event, StoredOffset, TopicPartition};
 use super::share::Resources;
 use super::{GroupError, Positions};
 use crate::state_log::StateMachine;
@@ -215,12 +215,8 @@ impl StateMachine for State {
         event.encode()
     }
 
-    fn decode(entry: &Entry, time_ms: u64, metadata: &Metadata) -> Option<Vec<Event>> {
-        if entry.key.is_some() {
-            return Event::decode(entry).map(|event| vec![event]);
-        }
-        let legacy: LegacyEvent = serde_json::from_slice(entry.value.as_deref()?).ok()?;
-        Some(metadata.view(|metadata| legacy.convert(time_ms, metadata)))
+    fn decode(entry: &Entry) -> Option<Event> {
+        Event::decode(entry)
     }
 
     fn apply(&mut self, event: Event, now: Instant) {

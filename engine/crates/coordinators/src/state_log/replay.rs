@@ -101,7 +101,6 @@ impl<S: StateMachine> StateLog<S> {
         let mut offset = self.partition.offsets().log_start_offset;
         let now = Instant::now();
         let mut bytes = 0;
-        let mut has_legacy = false;
         let partition = &self.partition.name;
         while offset < end {
             let request = ReadRequest::batches(offset, u64::MAX, READ_BYTES);
@@ -123,13 +122,12 @@ impl<S: StateMachine> StateLog<S> {
                 // A malformed batch is reported like a record that cannot be decoded.
                 let entries = kafka::entries(&head, batch).unwrap_or_else(|| vec![Entry::default()]);
                 for (at, entry) in (head.base_offset as u64..).zip(entries) {
-                    has_legacy |= entry.key.is_none();
-                    let Some(events) = S::decode(&entry, head.times.about_ms() as u64, &self.context.metadata) else {
+                    let Some(event) = S::decode(&entry) else {
                         tracing::warn!(%partition, offset = at, "failed to decode an event");
                         state.skip(Offset(at)..Offset(at + 1));
                         continue;
                     };
-                    events.into_iter().for_each(|event| state.apply(event, now));
+                    state.apply(event, now);
                 }
             }
             offset = read.next_offset;
@@ -150,9 +148,8 @@ impl<S: StateMachine> StateLog<S> {
             unchecked_steps: 0,
         });
         // A checkpoint normally follows a rollover, but with frequent leader changes no segment ever fills up, so check
-        // here too. A checkpoint also rewrites the records of earlier versions, which clients cannot read, in the
-        // current format.
-        if has_legacy || self.is_checkpoint_due(replayed) {
+        // here too.
+        if self.is_checkpoint_due(replayed) {
             self.start_checkpoint(replayed, open.base_offset);
         }
         Ok(())

@@ -5,7 +5,6 @@ use std::ops::Range;
 use tokio::time::Instant;
 use walrus_common::records::kafka::Entry;
 use walrus_common::types::Offset;
-use walrus_raft::Metadata;
 
 use super::NotLeader;
 
@@ -22,9 +21,8 @@ pub(crate) trait StateMachine: Send + 'static {
 
     /// Returns the record that stores an event. It must have a key.
     fn encode(event: &Self::Event) -> Entry;
-    /// Returns the events in a record that was appended at `time_ms`, or `None` if it cannot be decoded. A record
-    /// without a key comes from an earlier version.
-    fn decode(entry: &Entry, time_ms: u64, metadata: &Metadata) -> Option<Vec<Self::Event>>;
+    /// Returns the event in a record, or `None` if it cannot be decoded.
+    fn decode(entry: &Entry) -> Option<Self::Event>;
     /// Applies an event that was appended or replayed.
     fn apply(&mut self, event: Self::Event, now: Instant);
     /// Returns the keys of all entries.

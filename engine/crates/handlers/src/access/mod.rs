@@ -19,7 +19,7 @@ use walrus_context::access::{Session, audit};
 use walrus_context::error::BrokerError;
 use walrus_security::access::{AccessSnapshot, Change, ChangeError};
 use walrus_security::acl::Acl;
-use walrus_security::quota::QuotaKind;
+use walrus_security::quota::{Entity, QuotaKind};
 use walrus_server::connection::Close;
 use walrus_server::kafka::errors::{ApiError, Code, api_error};
 use walrus_server::kafka::handler::RequestContext;
@@ -90,11 +90,11 @@ fn audit_text(change: &Change) -> (&'static str, String) {
         }
         Change::CreateAcl(acl) => ("created an ACL", rule(acl)),
         Change::DeleteAcl(acl) => ("deleted an ACL", rule(acl)),
-        Change::SetQuota { user, kind, rate } => {
+        Change::SetQuota { entity: Entity::User(user), kind, rate } => {
             let owner = user.as_ref().map_or_else(|| "the default".to_owned(), |user| format!("User:{user}"));
             quota_text(&owner, *kind, *rate)
         }
-        Change::SetEntityQuota { entity, kind, rate } => quota_text(&entity.to_string(), *kind, *rate),
+        Change::SetQuota { entity, kind, rate } => quota_text(&entity.to_string(), *kind, *rate),
     }
 }
 

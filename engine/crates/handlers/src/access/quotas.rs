@@ -130,7 +130,7 @@ fn parse(alteration: &QuotaAlteration<'_>, seen: &mut BTreeSet<(Entity, QuotaKin
         }
         let rate = (!operation.remove).then(|| kind.key().unit.decode(operation.value)).transpose();
         let rate = rate.map_err(|expected| invalid(&format!("{} must be {expected}", kind.name())))?;
-        let change = Change::set_quota(entity.clone(), kind, rate);
+        let change = Change::SetQuota { entity: entity.clone(), kind, rate };
         change.validate().map_err(|error| invalid(&error))?;
         changes.push(change);
     }

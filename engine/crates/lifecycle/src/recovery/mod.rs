@@ -465,7 +465,7 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
             let max_time_ms = segment.as_ref().map_or(i64::MAX, |segment| segment.max_time_ms(closing.count));
             let producers = segment.as_ref().and_then(|segment| filter_for_seal(log, segment, closing.count));
             let holes = segment.map(|segment| segment.holes(closing.count)).unwrap_or_default();
-            Some(Closing { max_time_ms: Some(max_time_ms), holes, producers, ..Closing::clone(closing) })
+            Some(Closing { max_time_ms, holes, producers, ..Closing::clone(closing) })
         }
         _ => None,
     });

@@ -66,11 +66,7 @@ pub struct Closing {
     #[serde(default)]
     pub hands_over: bool,
     /// See [`SegmentInfo::max_time_ms`](crate::state::SegmentInfo::max_time_ms).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_time_ms: Option<i64>,
-    /// See [`SegmentInfo::ahead_ms`](crate::state::SegmentInfo::ahead_ms).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ahead_ms: Option<u64>,
+    pub max_time_ms: i64,
     /// See [`SegmentInfo::incomplete`](crate::state::SegmentInfo::incomplete).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "short")]
@@ -106,8 +102,7 @@ impl Closing {
             next: Placement::default(),
             cursors: Vec::new(),
             hands_over: false,
-            max_time_ms: None,
-            ahead_ms: None,
+            max_time_ms: i64::MAX,
             incomplete: Vec::new(),
             stable_before: None,
             holes: Holes::NONE,
@@ -132,20 +127,12 @@ pub struct CursorCommit {
     pub moves: Vec<CursorMove>,
 }
 
-/// A change to a topic's settings. Only older versions propose the variants that change a single setting.
+/// A change to a topic's settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfigChange {
     /// Replaces all settings but three: `partitions` has its own command, existing segments depend on `durability`, and
     /// the size of the offset gap after a possible data loss is derived from `segment_entries`.
     Replace(Box<TopicConfig>),
-    /// See [`TopicConfig::retention_ms`].
-    RetentionMs(Option<u64>),
-    /// See [`TopicConfig::retention_bytes`].
-    RetentionBytes(Option<u64>),
-    /// See [`TopicConfig::segment_bytes`].
-    SegmentBytes(u64),
-    /// See [`TopicConfig::ignores_retention`].
-    Compact(bool),
     /// See [`TopicInfo::promoted_ends`](crate::state::TopicInfo::promoted_ends).
     PromotedEnds(Vec<Offset>),
 }
@@ -200,10 +187,8 @@ pub enum Command {
     ConfigureTopic {
         name: String,
         id: PartitionId,
-        /// The expected [`TopicInfo::configured`](crate::state::TopicInfo::configured). Absent in entries
-        /// written by older versions.
-        #[serde(default)]
-        configured: Option<u64>,
+        /// The expected [`TopicInfo::configured`](crate::state::TopicInfo::configured).
+        configured: u64,
         changes: Vec<ConfigChange>,
     },
     /// Reports the defaults for topic settings that a node's flags ask for. They take effect once all nodes ask for the

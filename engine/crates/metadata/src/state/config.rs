@@ -166,7 +166,7 @@ impl TopicConfig {
             self.translate(name);
         }
         for (name, value) in defaults {
-            // `REGISTER` and older versions set these fields without an entry in `overrides`.
+            // `REGISTER` sets these fields without an entry in `overrides`.
             let has_field = match name.as_str() {
                 "cleanup.policy" => self.ignores_retention,
                 "retention.ms" => self.retention_ms.is_some(),
@@ -228,9 +228,6 @@ impl TopicConfig {
     }
 
     /// Returns the compaction settings, or `None` if the topic is not compacted.
-    ///
-    /// They are read from `overrides`. Versions before 0.2.0 discarded them, so a topic from then has no such entry,
-    /// and is not compacted until its policy is set again.
     pub fn compaction(&self) -> Option<Compaction> {
         self.has_compact_policy().then(|| Compaction {
             delete_retention_ms: self.parsed("delete.retention.ms").unwrap_or(24 * 3_600_000),

@@ -178,9 +178,9 @@ mod tests {
     #[test]
     fn a_topic_overrides_a_dynamic_default_which_overrides_the_flags() {
         let (mut state, _) = run(&[register(1, 0, "a"), create("old"), create("own"), create(INTERNAL_TOPICS[0])]);
-        let changes = vec![ConfigChange::RetentionMs(Some(9))];
-        let id = state.topics["own"].id;
-        state.apply(&Command::ConfigureTopic { name: "own".into(), id, configured: None, changes });
+        let TopicInfo { id, configured, config, .. } = state.topics["own"].clone();
+        let changes = vec![ConfigChange::Replace(Box::new(TopicConfig { retention_ms: Some(9), ..config }))];
+        state.apply(&Command::ConfigureTopic { name: "own".into(), id, configured, changes });
         let own = state.topics["own"].clone();
         request(&mut state, 1, &[("retention.ms", "5")]);
         set(&mut state, &[("retention.ms", "7")]);

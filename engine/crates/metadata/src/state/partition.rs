@@ -80,13 +80,9 @@ pub struct SegmentInfo {
     pub phase: Phase,
     /// Milliseconds since the Unix epoch, by the proposer's clock.
     pub opened_at_ms: u64,
-    /// Upper bound of the record timestamps. `None` until the segment is sealed, and if an earlier version sealed it.
+    /// Upper bound of the record timestamps. `None` until the segment is sealed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_time_ms: Option<i64>,
-    /// How far the record timestamps are at most ahead of the leader's clock. Earlier versions stored this instead of
-    /// `max_time_ms`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ahead_ms: Option<u64>,
     /// Nodes whose replica was incomplete when the segment was sealed and that have not reported it complete since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "short")]
@@ -102,6 +98,11 @@ impl SegmentInfo {
     /// Returns the offset after the last record, or `None` if the segment is not sealed.
     pub fn sealed_end(&self) -> Option<Offset> {
         if let Phase::Sealed { count, .. } = self.phase { Some(self.base_offset + count) } else { None }
+    }
+
+    /// Returns an upper bound of the record timestamps, even if the segment is not sealed.
+    pub fn time_bound_ms(&self) -> i64 {
+        self.max_time_ms.unwrap_or(i64::MAX)
     }
 
     pub fn is_sealed(&self) -> bool {
@@ -250,7 +251,7 @@ impl State {
         }
         if closing.count > 0 {
             last.phase = Phase::Sealed { count: closing.count, bytes: closing.bytes, at_ms };
-            (last.max_time_ms, last.ahead_ms) = (closing.max_time_ms, closing.ahead_ms);
+            last.max_time_ms = Some(closing.max_time_ms);
             last.incomplete.clone_from(&closing.incomplete);
             if let Some(holders) = &closing.holders {
                 last.replicas = holders.clone();
@@ -312,7 +313,6 @@ pub(super) fn open_segment(config: &TopicConfig, placement: &Placement, at_ms: u
         phase: Phase::Open,
         opened_at_ms: at_ms,
         max_time_ms: None,
-        ahead_ms: None,
         incomplete: Vec::new(),
     }
 }

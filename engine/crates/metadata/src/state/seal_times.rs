@@ -1,14 +1,11 @@
-//! Estimates when segments were sealed, tolerating wrong clocks. Used for retention and for lookups by timestamp.
+//! Estimates when segments were sealed, tolerating wrong clocks. Used for retention.
 
-use walrus_common::records::kafka::TIME_AHEAD_MS_MAX;
 use walrus_common::types::Offset;
 
 use super::{PartitionInfo, Phase};
 
 /// Maximum difference between two correct clocks.
 const SKEW_MS_MAX: u64 = 60_000;
-/// Allowance for a leader's clock being set back while it timestamps appends.
-const SET_BACK_MS: u64 = 10_000;
 
 /// The estimated seal times of a partition's segments.
 ///
@@ -47,15 +44,4 @@ impl SealTimes {
         ended.extend(waiting.into_iter().map(|end| (end, now_ms)));
         SealTimes { ended, last_is_known }
     }
-}
-
-/// Returns an upper bound of the record timestamps of each segment in the chain.
-pub fn max_times(info: &PartitionInfo, now_ms: u64) -> impl Iterator<Item = i64> {
-    let sealed = info.segments.iter().zip(SealTimes::of(info, now_ms, u64::MAX).ended);
-    let max_times = sealed.map(|(segment, (_, sealed_ms))| {
-        // Earlier versions accepted timestamps only up to a fixed time ahead of the clock.
-        let ahead_ms = segment.ahead_ms.unwrap_or(TIME_AHEAD_MS_MAX as u64);
-        segment.max_time_ms.unwrap_or((sealed_ms + ahead_ms + SKEW_MS_MAX + SET_BACK_MS) as i64)
-    });
-    max_times.chain([i64::MAX])
 }

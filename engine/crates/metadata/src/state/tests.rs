@@ -69,22 +69,6 @@ fn a_chain_grows_and_its_offsets_follow_the_sealed_counts() {
 }
 
 #[test]
-fn segments_of_earlier_versions_have_their_timestamps_bounded_by_their_seal_times() {
-    let max_times = |at_ms, max_time_ms, ahead_ms| {
-        let Command::SealAndOpen { mut closings, .. } = seal(at(1, 1, 1), 10) else {
-            unreachable!("`seal` returns `SealAndOpen`")
-        };
-        (closings[0].max_time_ms, closings[0].ahead_ms) = (max_time_ms, ahead_ms);
-        let (state, _) = run(&[create("t"), Command::SealAndOpen { closings, at_ms }]);
-        seal_times::max_times(state.named("t"), 9_000_000).collect::<Vec<_>>()
-    };
-    assert_eq!(max_times(1_000_000, Some(7), None), [7, i64::MAX]);
-    assert_eq!(max_times(1_000_000, None, Some(5)), [1_070_005, i64::MAX], "the clocks may have differed");
-    assert_eq!(max_times(1_000_000, None, None), [4_670_000, i64::MAX]);
-    assert_eq!(max_times(u64::MAX / 2, None, Some(0)), [9_070_000, i64::MAX], "the seal time is implausible");
-}
-
-#[test]
 fn partitions_have_distinct_ids_and_are_deleted_with_their_topic() {
     let other = Placement { leader: NodeId(2), ..placement() };
     let config = TopicConfig { partitions: 5, ..topic_config(1) };
@@ -364,15 +348,16 @@ fn trimming_removes_whole_sealed_segments_only() {
     assert_eq!(state.named("t").segments.len(), 1, "the open segment stays");
 }
 
+/// Returns the command that sets the retention of the first topic, if its settings have the version `configured`.
+fn set_retention(configured: u64, retention_ms: Option<u64>) -> Command {
+    let changes = vec![ConfigChange::Replace(Box::new(TopicConfig { retention_ms, ..topic_config(1) }))];
+    Command::ConfigureTopic { name: "t".into(), id: PartitionId(1), configured, changes }
+}
+
 /// The stale trim comes from a leader that was isolated and missed the new settings.
 #[test]
 fn a_trim_based_on_outdated_settings_is_stale() {
-    let keep = Command::ConfigureTopic {
-        name: "t".into(),
-        id: PartitionId(1),
-        configured: Some(0),
-        changes: vec![ConfigChange::RetentionMs(None)],
-    };
+    let keep = set_retention(0, None);
     let trim =
         |configured| Command::Trim { partition_id: PartitionId(1), upto: Offset(10), configured: Some(configured) };
     let (_, outcomes) = run(&[create("t"), seal(at(1, 1, 1), 10), keep, trim(0), trim(3)]);
@@ -461,16 +446,10 @@ proptest! {
 /// Otherwise retention would delete records according to settings that were reverted.
 #[test]
 fn a_delayed_settings_change_does_not_undo_a_newer_one() {
-    let configure = |configured, retention_ms| Command::ConfigureTopic {
-        name: "t".into(),
-        id: PartitionId(1),
-        configured: Some(configured),
-        changes: vec![ConfigChange::RetentionMs(retention_ms)],
-    };
     let (mut state, _) = run(&[create("t")]);
-    let by_mistake = configure(0, Some(60_000));
-    assert_eq!(state.apply(&configure(0, None)), Outcome::Applied(vec![true]));
+    let by_mistake = set_retention(0, Some(60_000));
+    assert_eq!(state.apply(&set_retention(0, None)), Outcome::Applied(vec![true]));
     assert_eq!(state.apply(&by_mistake), Outcome::Stale);
     let newest = state.topics["t"].configured;
-    assert_eq!(state.apply(&configure(newest, Some(60_000))), Outcome::Applied(vec![true]));
+    assert_eq!(state.apply(&set_retention(newest, Some(60_000))), Outcome::Applied(vec![true]));
 }

@@ -35,10 +35,6 @@ impl TopicConfig {
                 let TopicConfig { partitions, durability, segment_entries, .. } = *self;
                 *self = TopicConfig { partitions, durability, segment_entries, ..TopicConfig::clone(config) };
             }
-            ConfigChange::RetentionMs(limit) => self.retention_ms = limit,
-            ConfigChange::RetentionBytes(limit) => self.retention_bytes = limit,
-            ConfigChange::SegmentBytes(bytes) => self.segment_bytes = bytes,
-            ConfigChange::Compact(compact) => self.ignores_retention = compact,
             ConfigChange::PromotedEnds(_) => {}
         }
     }
@@ -71,10 +67,9 @@ impl State {
         self.has_assigned(id) && self.partition_by_id(id).is_none()
     }
 
-    /// Returns true if the partition's settings have not changed since version `configured`. In old log entries, 0
-    /// stands for the settings with which the partition was created, whatever their version.
+    /// Returns true if the partition's settings have not changed since version `configured`.
     pub(super) fn has_settings(&self, partition: &PartitionInfo, configured: u64) -> bool {
-        self.topic_of(partition).configured <= configured.max(partition.id.0)
+        self.topic_of(partition).configured == configured
     }
 
     /// Creates a topic, assigning the placements to its partitions round-robin.
@@ -172,10 +167,10 @@ impl State {
         &mut self,
         name: &str,
         id: PartitionId,
-        configured: Option<u64>,
+        configured: u64,
         changes: &[ConfigChange],
     ) -> Outcome {
-        let is_meant = |topic: &TopicInfo| topic.id == id && configured.is_none_or(|known| known == topic.configured);
+        let is_meant = |topic: &TopicInfo| topic.id == id && topic.configured == configured;
         let Some(topic) = self.topics.get_mut(name).filter(|topic| is_meant(topic)) else { return Outcome::Stale };
         for change in changes {
             if let ConfigChange::PromotedEnds(ends) = change {

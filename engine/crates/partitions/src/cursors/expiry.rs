@@ -171,7 +171,7 @@ mod tests {
     fn usage_is_recorded_a_few_times_per_retention_period() {
         assert_eq!(plan_for(NOW - 250, NOW), (0, 0));
         assert_eq!(plan_for(NOW - 251, NOW), (1, 0));
-        assert_eq!(plan_for(0, 0), (1, 0), "an older version stored no time");
+        assert_eq!(plan_for(0, 0), (1, 0), "no time is stored");
         assert_eq!(plan_for(NOW + 300, 0), (1, 0), "the stored time is in the future");
         assert_eq!(plan_for(NOW + 200, 0), (0, 0), "small clock skew is tolerated");
     }

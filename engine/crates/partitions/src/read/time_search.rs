@@ -162,12 +162,12 @@ impl<'a> Search<'a> {
                 search.evicted = Some(*evicted);
                 search.add(evicted.start..info.segments[0].base_offset, evicted.max_time_ms, Kind::Evicted);
             }
-            for (segment, max_ms) in info.segments.iter().zip(seal_times::max_times(info, now_ms())) {
+            for segment in &info.segments {
                 let end = match segment.phase {
                     Phase::Sealed { count, .. } => high_watermark.min(segment.base_offset + count),
                     Phase::Open | Phase::Sealing { .. } => high_watermark,
                 };
-                search.add(segment.base_offset..end, max_ms, Kind::Segment(segment.uid(info.id)));
+                search.add(segment.base_offset..end, segment.time_bound_ms(), Kind::Segment(segment.uid(info.id)));
             }
         });
         search

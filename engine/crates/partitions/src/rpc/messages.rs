@@ -54,15 +54,6 @@ pub enum ReplicaRequest {
         #[serde(default, skip_serializing_if = "is_default")]
         swaps: u64,
     },
-    /// Asks how many records of a sealed segment the node's file still holds. Only a node of 0.4.0 that has not
-    /// applied level 4 yet sends it.
-    Held {
-        spec: Spec,
-        /// The disk id that the replica set lists.
-        disk_id: String,
-        /// The segment's record count according to the metadata.
-        count: u64,
-    },
     /// Asks for an fsync of the deferred batches of these open segments.
     FsyncDeferred { segments: Vec<SegmentUid> },
     /// Asks for the first intact batch of a sealed segment that ends after the record `from`.
@@ -221,8 +212,6 @@ pub enum ReplicaResponse {
     },
     /// The requested values start at a batch of a transaction, so the caller must read the batches instead.
     Transactional,
-    /// Number of leading records that the node holds, or 0 if its disk was replaced.
-    Held(u64),
     /// `None` if the node has no such batch, or if its disk was replaced.
     NextIntact(Option<walrus_store::Boundary>),
     /// The number of durable records in each segment. `None` if the replica is not open here, or its fsync has failed.

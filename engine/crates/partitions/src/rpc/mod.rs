@@ -188,10 +188,6 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         ReplicaRequest::WriteOutput { spec, .. } => {
             compaction::write(&log, spec.into(), &batches).map(|reply| (reply, Bytes::new()))
         }
-        ReplicaRequest::Held { spec, disk_id, count } => {
-            let held = on_disk(&log, &disk_id, || log.store.held(spec.into(), count))?;
-            Ok((ReplicaResponse::Held(held), Bytes::new()))
-        }
         ReplicaRequest::NextIntact { spec, disk_id, from } => {
             let next = on_disk(&log, &disk_id, || Ok(find(&log, spec.into())?.examine(from)?.next))?;
             Ok((ReplicaResponse::NextIntact(next), Bytes::new()))

@@ -28,5 +28,5 @@ pub(crate) async fn append(
         log.wake_snapshots();
         request.entries.truncate(count);
     }
-    Ok(Appended::new(&raft.append_entries(request).await.map_err(RaftFailure::stopped)?, last))
+    Ok(Appended::new(raft.append_entries(request).await.map_err(RaftFailure::stopped)?, last))
 }

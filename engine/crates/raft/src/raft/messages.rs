@@ -1,67 +1,49 @@
 //! The Raft messages for which Walrus defines the wire format itself. The format is part of a [feature
-//! level](walrus_common::level), so it must not change with openraft's types. It is the JSON of openraft 0.9, which
-//! Walrus 0.3.0 sends.
+//! level](walrus_common::level), so it must not change with openraft's types.
 
-use openraft::raft::{AppendError, AppendResult, VoteRequest};
+use openraft::raft::{AppendError, AppendResult, ConflictHint, VoteRequest};
 use serde::{Deserialize, Serialize};
 
 use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
 /// Why a node's Raft gave no response.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) enum RaftFailure {
-    Fatal(Fatal),
-    #[serde(rename = "APIError")]
-    Snapshot(SnapshotFailure),
+    Stopped,
+    /// The chunk of a snapshot does not continue the transfer, which must start again.
+    UnexpectedChunk,
 }
 
 impl RaftFailure {
     /// Converts any error of the local Raft to `Stopped`, because all of them are permanent. The cause is dropped here,
     /// since the node logs it as it exits.
     pub(super) fn stopped(_: impl std::error::Error) -> Self {
-        RaftFailure::Fatal(Fatal::Stopped)
+        RaftFailure::Stopped
     }
-}
-
-/// A fatal error of the peer's Raft. openraft 0.9 has more variants. A reply with one of them fails to decode, which
-/// fails the request just as this variant does.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Fatal {
-    Stopped,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) enum SnapshotFailure {
-    /// The chunk does not continue the transfer, which must start again.
-    SnapshotMismatch { expect: ChunkId, got: ChunkId },
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ChunkId {
-    pub(super) id: String,
-    pub(super) offset: u64,
 }
 
 /// A follower's response to entries or a heartbeat.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) enum Appended {
     Success,
     /// The follower has accepted only the entries up to this one. See [`super::flow_control`].
     PartialSuccess(Option<LogId>),
-    Conflict,
+    /// The follower lacks the entry that precedes the request's.
+    Conflict {
+        /// Some ids in the follower's log, which spare the leader most of its search. See [`ConflictHint`].
+        hint: Option<Vec<LogId>>,
+    },
     HigherVote(Vote),
 }
 
 impl Appended {
     /// Encodes the result of a request that ended at `last`.
-    pub(super) fn new(result: &AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
-        match *result {
+    pub(super) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
+        match result {
             Ok(accepted) if accepted == last => Appended::Success,
             Ok(accepted) => Appended::PartialSuccess(accepted),
-            Err(AppendError::Conflict { .. }) => Appended::Conflict,
+            Err(AppendError::Conflict { hint, .. }) => Appended::Conflict { hint: hint.map(|hint| hint.log_ids) },
             Err(AppendError::HigherVote(vote)) => Appended::HigherVote(vote),
         }
     }
@@ -72,7 +54,9 @@ impl Appended {
         Some(match self {
             Appended::Success => Ok(last),
             Appended::PartialSuccess(accepted) => Ok((previous..=last).contains(&accepted).then_some(accepted)?),
-            Appended::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Appended::Conflict { hint } => {
+                Err(AppendError::Conflict { log_id: previous?, hint: hint.map(ConflictHint::new) })
+            }
             Appended::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
         })
     }
@@ -105,25 +89,18 @@ impl From<Candidacy> for VoteRequest<TypeConfig> {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SnapshotHeader {
-    last_log_id: Option<LogId>,
+    pub(super) last_log_id: Option<LogId>,
     last_membership: StoredMembership,
-    /// Tells the chunks of different snapshots apart.
-    pub(super) snapshot_id: String,
 }
 
-impl SnapshotHeader {
-    /// Builds the header, whose id consists of the last index and `nonce`. Two snapshots that end at the same entry
-    /// hold the same state, but not always in the same bytes. `nonce` must differ if the bytes do, or a receiver could
-    /// join chunks of both.
-    pub(super) fn new(meta: SnapshotMeta, nonce: u64) -> Self {
-        let SnapshotMeta { last_log_id, last_membership } = meta;
-        let snapshot_id = format!("{}-{nonce}", last_log_id.map_or(0, |id| id.index));
-        SnapshotHeader { last_log_id, last_membership, snapshot_id }
+impl From<SnapshotMeta> for SnapshotHeader {
+    fn from(SnapshotMeta { last_log_id, last_membership }: SnapshotMeta) -> Self {
+        SnapshotHeader { last_log_id, last_membership }
     }
 }
 
 impl From<SnapshotHeader> for SnapshotMeta {
-    fn from(SnapshotHeader { last_log_id, last_membership, .. }: SnapshotHeader) -> Self {
+    fn from(SnapshotHeader { last_log_id, last_membership }: SnapshotHeader) -> Self {
         SnapshotMeta { last_log_id, last_membership }
     }
 }
@@ -133,8 +110,13 @@ impl From<SnapshotHeader> for SnapshotMeta {
 pub(crate) struct SnapshotChunk {
     pub(super) vote: Vote,
     pub(super) meta: SnapshotHeader,
+    /// The CRC of the whole snapshot. Two snapshots that end at the same entry hold the same state, but not always in
+    /// the same bytes, so a receiver could otherwise join chunks of both.
+    pub(super) checksum: u32,
     /// The position of `data` in the snapshot, in bytes.
     pub(super) offset: u64,
+    /// Follows the JSON.
+    #[serde(skip)]
     pub(crate) data: Vec<u8>,
     pub(super) done: bool,
 }
@@ -148,12 +130,12 @@ mod tests {
     fn the_result_of_an_append_survives_the_wire_and_an_impossible_one_is_refused() {
         let id = |index| LogId::new(LeaderId { term: 1, node_id: 1 }, index);
         let (previous, last) = (Some(id(3)), Some(id(5)));
-        let conflict = AppendError::Conflict { log_id: id(3), hint: None };
+        let conflict = AppendError::Conflict { log_id: id(3), hint: Some(ConflictHint::new(vec![id(1), id(2)])) };
         for result in [Ok(last), Ok(Some(id(4))), Err(conflict), Err(AppendError::HigherVote(Vote::new(2, 2)))] {
-            assert_eq!(Appended::new(&result, last).result(previous, last), Some(result));
+            assert_eq!(Appended::new(result.clone(), last).result(previous, last), Some(result));
         }
-        assert_eq!(Appended::new(&Ok(last), last), Appended::Success);
+        assert_eq!(Appended::new(Ok(last), last), Appended::Success);
         assert_eq!(Appended::PartialSuccess(Some(id(6))).result(previous, last), None);
-        assert_eq!(Appended::Conflict.result(None, last), None);
+        assert_eq!(Appended::Conflict { hint: None }.result(None, last), None);
     }
 }

@@ -149,10 +149,10 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let sent = async {
-            for piece in snapshot_transfer::chunks(vote, &snapshot) {
+            for chunk in snapshot_transfer::chunks(vote, &snapshot) {
                 let unpack = |reply| if let Reply::Snapshot(response) = reply { response.ok() } else { None };
                 let response =
-                    self.ask(Request::Snapshot { target: self.target, piece }, CHUNK_TIMEOUT, unpack).await?;
+                    self.ask(Request::Snapshot { target: self.target, chunk }, CHUNK_TIMEOUT, unpack).await?;
                 if response.vote != vote {
                     // openraft treats any response without a higher vote as a completed transfer, so any other mismatch
                     // must be returned as an error.
@@ -196,6 +196,6 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             to: *request.to_node_id(),
             last_log_id: request.last_log_id().copied(),
         };
-        self.ask(request, REPLY_TIMEOUT, |reply| matches!(reply, Reply::Elect).then_some(Ok(()))).await
+        self.ask(request, REPLY_TIMEOUT, |reply| matches!(reply, Reply::TransferLeadership).then_some(Ok(()))).await
     }
 }

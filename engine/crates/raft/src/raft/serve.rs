@@ -52,7 +52,6 @@ impl RaftNode {
             | Request::PreVote { target, .. }
             | Request::TransferLeadership { target, .. }
             | Request::Snapshot { target, .. }
-            | Request::Elect { target }
                 if target != self.raft_id() =>
             {
                 Reply::Bad("the request is for another Raft id".into())
@@ -85,9 +84,9 @@ impl RaftNode {
             Request::TransferLeadership { from, to, last_log_id, .. } => {
                 // If the successor cannot take over, the voters' timeouts start an election.
                 let _ = self.raft.handle_transfer_leader(TransferLeaderRequest::new(from, to, last_log_id)).await;
-                Reply::Elect
+                Reply::TransferLeadership
             }
-            Request::Snapshot { piece, .. } => Reply::Snapshot(self.receive_snapshot(piece).await),
+            Request::Snapshot { chunk, .. } => Reply::Snapshot(self.receive_snapshot(chunk).await),
             Request::Propose(command) => {
                 Reply::Propose(if self.leads() { self.lead(command).await } else { Err(Rejection::NotLeader) })
             }
@@ -95,10 +94,6 @@ impl RaftNode {
             Request::Lease { node_id, incarnation_id, full, length_ms, stopping } => {
                 self.granter.record_stopping(node_id, stopping);
                 Reply::Lease(self.grant(node_id, incarnation_id, full, length_ms).await)
-            }
-            Request::Elect { .. } => {
-                self.start_election().await;
-                Reply::Elect
             }
             // A stalled node refuses probes on purpose. Otherwise a voter would count it towards the working majority
             // that must remain when the voter excludes another node.
@@ -118,7 +113,7 @@ impl RaftNode {
 
     async fn receive_snapshot(&self, chunk: SnapshotChunk) -> Result<SnapshotResponse<TypeConfig>, RaftFailure> {
         let vote = chunk.vote;
-        match self.incoming_snapshot.add(chunk).map_err(RaftFailure::Snapshot)? {
+        match self.incoming_snapshot.add(chunk)? {
             Some(snapshot) => self.raft.install_full_snapshot(vote, snapshot).await.map_err(RaftFailure::stopped),
             // Echo the sender's vote, because Raft checks it only when the snapshot is complete. A leader that was
             // deposed during the transfer finds out from the responses to its heartbeats.

@@ -3,37 +3,47 @@
 use parking_lot::Mutex;
 
 use super::log::file::crc;
-use super::messages::{ChunkId, SnapshotChunk, SnapshotFailure, SnapshotHeader};
-use super::types::{Snapshot, Vote};
+use super::messages::{RaftFailure, SnapshotChunk, SnapshotHeader};
+use super::types::{LogId, Snapshot, Vote};
 
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Returns the chunks of a snapshot that the leader with this `vote` sends.
 pub(super) fn chunks(vote: Vote, snapshot: &Snapshot) -> impl Iterator<Item = SnapshotChunk> {
     let body = &snapshot.snapshot;
-    let meta = SnapshotHeader::new(snapshot.meta.clone(), crc(body).into());
+    let meta = SnapshotHeader::from(snapshot.meta.clone());
+    let checksum = crc(body);
     (0..).step_by(CHUNK_BYTES).zip(body.chunks(CHUNK_BYTES)).map(move |(offset, data)| SnapshotChunk {
         vote,
         meta: meta.clone(),
+        checksum,
         offset: offset as u64,
         data: data.to_vec(),
         done: offset + data.len() == body.len(),
     })
 }
 
-/// The id of the snapshot that is being received, and its bytes so far.
+/// The snapshot that is being received.
 #[derive(Default)]
-pub(crate) struct IncomingSnapshot(Mutex<(String, Vec<u8>)>);
+pub(crate) struct IncomingSnapshot(Mutex<Transfer>);
+
+#[derive(Default)]
+struct Transfer {
+    /// The snapshot's last entry and its checksum.
+    id: (Option<LogId>, u32),
+    /// The bytes so far.
+    body: Vec<u8>,
+}
 
 impl IncomingSnapshot {
     /// Adds a chunk, and returns the snapshot after its last one. A first chunk replaces any other transfer.
-    pub(super) fn add(&self, chunk: SnapshotChunk) -> Result<Option<Snapshot>, SnapshotFailure> {
-        let (id, body) = &mut *self.0.lock();
-        let got = ChunkId { id: chunk.meta.snapshot_id.clone(), offset: chunk.offset };
-        if got.offset > 0 && (got.id != *id || got.offset > body.len() as u64) {
-            return Err(SnapshotFailure::SnapshotMismatch { expect: ChunkId { id: got.id.clone(), offset: 0 }, got });
+    pub(super) fn add(&self, chunk: SnapshotChunk) -> Result<Option<Snapshot>, RaftFailure> {
+        let Transfer { id, body } = &mut *self.0.lock();
+        let chunk_id = (chunk.meta.last_log_id, chunk.checksum);
+        if chunk.offset > 0 && (chunk_id != *id || chunk.offset > body.len() as u64) {
+            return Err(RaftFailure::UnexpectedChunk);
         }
-        *id = got.id;
+        *id = chunk_id;
         // A sender may repeat a chunk whose reply was late.
         body.truncate(chunk.offset as usize);
         body.extend_from_slice(&chunk.data);

@@ -44,10 +44,8 @@ pub enum Change {
     CreateAcl(Acl),
     /// Deletes an ACL, which must exist.
     DeleteAcl(Acl),
-    /// Sets a limit in the unit of its kind, or removes it. `user` is `None` for the default.
-    SetQuota { user: Option<String>, kind: QuotaKind, rate: Option<NonZeroU64> },
-    /// The same for any entity. Use [`Change::set_quota`].
-    SetEntityQuota { entity: Entity, kind: QuotaKind, rate: Option<NonZeroU64> },
+    /// Sets a limit in the unit of its kind, or removes it.
+    SetQuota { entity: Entity, kind: QuotaKind, rate: Option<NonZeroU64> },
 }
 
 /// Why a [`Change`] had no effect.
@@ -62,14 +60,6 @@ pub enum ChangeError {
 }
 
 impl Change {
-    /// Returns the change that sets or removes a limit, in the form that needs the lowest feature level.
-    pub fn set_quota(entity: Entity, kind: QuotaKind, rate: Option<NonZeroU64>) -> Self {
-        match entity {
-            Entity::User(user) => Change::SetQuota { user, kind, rate },
-            entity => Change::SetEntityQuota { entity, kind, rate },
-        }
-    }
-
     /// Checks what does not depend on the current state.
     pub fn validate(&self) -> Result<(), SecurityError> {
         let check_count = |count| require((1..=Scram::ALL.len()).contains(&count), "name one or two SCRAM mechanisms");
@@ -77,11 +67,14 @@ impl Change {
             Change::SetCredentials { user, credentials } => check_user_name(user).and(check_count(credentials.len())),
             Change::DeleteCredentials { user, scrams } => check_user_name(user).and(check_count(scrams.len())),
             Change::CreateAcl(acl) | Change::DeleteAcl(acl) => acl.validate(),
-            Change::SetQuota { user, kind, rate } => Entity::User(user.clone()).validate(*kind).and(require(
-                user.as_deref() != Some(Principal::ADMIN) || rate.is_none() || QuotaKind::RATES.contains(kind),
-                "admin is exempt from the limits on what a user holds; give the application a user of its own",
-            )),
-            Change::SetEntityQuota { entity, kind, .. } => entity.validate(*kind),
+            Change::SetQuota { entity, kind, rate } => {
+                entity.validate(*kind)?;
+                let is_admin = matches!(entity, Entity::User(Some(user)) if user == Principal::ADMIN);
+                require(
+                    !is_admin || rate.is_none() || QuotaKind::RATES.contains(kind),
+                    "admin is exempt from the limits on what a user holds; give the application a user of its own",
+                )
+            }
         }
     }
 
@@ -92,9 +85,7 @@ impl Change {
             Change::DeleteCredentials { .. } => ChangeError::NotFound("credential"),
             Change::CreateAcl(_) => ChangeError::Full { what: "ACLs", limit: Access::ACLS_MAX },
             Change::DeleteAcl(_) => ChangeError::NotFound("ACL"),
-            Change::SetQuota { .. } | Change::SetEntityQuota { .. } => {
-                ChangeError::Full { what: "quotas", limit: Quotas::USERS_MAX }
-            }
+            Change::SetQuota { .. } => ChangeError::Full { what: "quotas", limit: Quotas::USERS_MAX },
         }
     }
 }
@@ -133,8 +124,7 @@ impl Access {
                 self.acls.contains(acl) || self.acls.len() < Self::ACLS_MAX && self.acls.insert(acl.clone())
             }
             Change::DeleteAcl(acl) => self.acls.remove(acl),
-            Change::SetQuota { user, kind, rate } => self.quotas.set(&Entity::User(user.clone()), *kind, *rate),
-            Change::SetEntityQuota { entity, kind, rate } => self.quotas.set(entity, *kind, *rate),
+            Change::SetQuota { entity, kind, rate } => self.quotas.set(entity, *kind, *rate),
         }
     }
 

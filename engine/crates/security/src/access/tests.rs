@@ -50,8 +50,11 @@ fn a_user_ends_with_its_last_credential_and_a_new_one_of_the_same_name_is_anothe
 
 #[test]
 fn a_full_table_accepts_only_changes_to_existing_entries() {
-    let quota =
-        |user: &str| Change::SetQuota { user: Some(user.into()), kind: QuotaKind::Produce, rate: NonZeroU64::new(1) };
+    let quota = |user: &str| Change::SetQuota {
+        entity: Entity::User(Some(user.into())),
+        kind: QuotaKind::Produce,
+        rate: NonZeroU64::new(1),
+    };
     let kinds: [fn(&str) -> Change; 3] = [|user| set(user, Scram::Sha256), read_acl, quota];
     let mut access = Access::default();
     for change in kinds {

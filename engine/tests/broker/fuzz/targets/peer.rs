@@ -13,7 +13,7 @@ use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use walrus_peer::backoff::Backoff;
 use walrus_peer::frame::{FRAME_BYTES_MAX, next_frame};
 use walrus_peer::handshake::Membership;
-use walrus_peer::service::{Purpose, decode};
+use walrus_peer::service::decode;
 use walrus_peer::{Acceptor, Local, NodeRecord, Peers};
 
 use super::allocation::within;
@@ -68,8 +68,8 @@ pub fn frames(input: &[u8]) -> bool {
     let next = || next_frame(&mut BytesMut::from(input));
     let Ok(Some((kind, body))) = within(FRAME_BYTES_MAX + 4096, next) else { return false };
     let message = within(4096 + 64 * input.len(), || {
-        let _ = decode::<ReplicaRequest>(Purpose::Call, (kind, body.clone()));
-        let _ = decode::<ReplicaResponse>(Purpose::Call, (kind, body.clone()));
+        let _ = decode::<ReplicaRequest>((kind, body.clone()));
+        let _ = decode::<ReplicaResponse>((kind, body.clone()));
         let _ = (take_group(&mut &body[..]), take_written(body.clone()), take_response(body.clone()));
         next_message(&mut BytesMut::from(input))
     });

@@ -71,7 +71,7 @@ fn visit_keys<H: Hasher + Clone>(
             record
         };
 
-        // Earlier versions stored batches with wrong deltas.
+        // With a wrong delta, compaction would drop or keep another record than this one.
         if !deltas.contains(&i64::from(record.delta)) {
             return Err(io::ErrorKind::InvalidData.into());
         }

@@ -4,18 +4,15 @@
 
 mod consumer;
 mod encoding;
-mod legacy;
 
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
 use walrus_common::types::PartitionId;
 use walrus_metadata::state::State;
 use walrus_partitions::transactions::TransactionNumber;
 
 pub use self::consumer::{Assignor, GroupEpochs, PartitionRef, PartitionsVersion, StoredMember, Subscription};
 pub(super) use self::encoding::{put_string, subscribed_topics};
-pub(super) use self::legacy::LegacyEvent;
 use super::share::ShareEvent;
 
 /// A durable change to a group. Each is one record.
@@ -100,38 +97,35 @@ pub(super) struct PendingOffset {
 }
 
 /// A group's committed offset in one partition.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
     /// The next offset to read, or −1 to delete the committed offset.
     pub offset: i64,
     /// The leader epoch that the client has sent with the offset (KIP-320).
-    #[serde(skip)]
     pub leader_epoch: Option<i32>,
     /// Opaque client metadata, returned with the offset.
-    #[serde(rename = "note")]
     pub metadata: String,
 }
 
 /// The members of a group generation and their assignments.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub(super) generation: i32,
     pub(super) protocol_type: String,
     pub(super) protocol: String,
     pub(super) leader: String,
-    /// When the assignment was made, in milliseconds since the Unix epoch. Legacy events lack it.
-    #[serde(skip)]
+    /// When the assignment was made, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
     pub(super) members: Vec<Assigned>,
 }
 
 /// One member of an [`Assignment`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Assigned {
     pub(super) id: String,
     pub(super) instance_id: Option<String>,
     pub(super) client_id: String,
-    /// The client's address. Missing in records from older versions.
+    /// The client's address.
     pub(super) address: Option<IpAddr>,
     pub(super) session_ms: u64,
     pub(super) rebalance_ms: u64,

@@ -44,9 +44,6 @@ pub struct DeadRecords {
     pub group: String,
     pub partition_id: PartitionId,
     pub settings: StoredSettings,
-    /// Always true, because a letter would turn an aborted record into a committed one. The field is still sent because
-    /// release 0.3.0 reads it.
-    pub reads_committed: bool,
     /// Ascending, and not empty.
     pub runs: Vec<(Acquired, Cause)>,
 }
@@ -217,7 +214,6 @@ impl Coordinator {
                 group: name.to_owned(),
                 partition_id,
                 settings: group.stored_settings.clone(),
-                reads_committed: true,
                 runs,
             })
         };

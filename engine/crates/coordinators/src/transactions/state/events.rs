@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::Entry;
 use walrus_common::types::Offset;
-use walrus_raft::Metadata;
 
 use super::{State, bytes_of};
 use crate::state_log::StateMachine;
@@ -39,12 +38,12 @@ impl StateMachine for State {
         Entry { key: Some(key.into()), value: value.map(|json| json.expect("is plain data")), headers: Vec::new() }
     }
 
-    fn decode(entry: &Entry, _: u64, _: &Metadata) -> Option<Vec<Event>> {
+    fn decode(entry: &Entry) -> Option<Event> {
         let event = match (str::from_utf8(entry.key.as_ref()?).ok()?, entry.value.as_deref()) {
             (LOSS_KEY, value) => Event::LossAccepted(serde_json::from_slice(value?).ok()?),
             (id, value) => Event::Set(id.to_owned(), value.map(serde_json::from_slice).transpose().ok()?),
         };
-        Some(vec![event])
+        Some(event)
     }
 
     fn apply(&mut self, event: Event, now: Instant) {

@@ -322,7 +322,7 @@ impl<'a> Pass<'a> {
         // A clock that is behind must not make the segments look older than they are.
         let now_ms = now_ms().max(info.last().opened_at_ms);
         let ages = retention::ages(info, u64::MAX, retention::max_ahead_ms(&self.claim.config), now_ms);
-        let times = ages.zip(seal_times::max_times(info, now_ms));
+        let times = ages.zip(info.segments.iter().map(SegmentInfo::time_bound_ms));
         times
             .map(|(age, max_time_ms)| Times { sealed_ms: age.sealed_ms, age_from_ms: age.from_ms, max_time_ms })
             .collect()

@@ -210,9 +210,7 @@ impl State {
                 return None;
             }
             if index > first {
-                // An earlier version has sealed a segment that lacks a bound.
-                let bound = |segment: &SegmentInfo| segment.max_time_ms.unwrap_or(i64::MAX);
-                (output.max_time_ms, output.ahead_ms) = (Some(bound(&output).max(bound(input))), None);
+                output.max_time_ms = Some(output.time_bound_ms().max(input.time_bound_ms()));
             }
             offset += count;
             if offset == end {

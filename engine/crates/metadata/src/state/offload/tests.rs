@@ -45,7 +45,8 @@ impl Fixture {
         let mut config = self.state.topics["t"].config.clone();
         config.set(name, Some(value));
         let changes = vec![ConfigChange::Replace(Box::new(config))];
-        assert!(self.apply(&Command::ConfigureTopic { name: "t".into(), id: self.id, configured: None, changes }));
+        let configured = self.state.topics["t"].configured;
+        assert!(self.apply(&Command::ConfigureTopic { name: "t".into(), id: self.id, configured, changes }));
     }
 
     fn step(&mut self, step: CompactionStep) -> bool {

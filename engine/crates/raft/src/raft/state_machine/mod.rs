@@ -2,7 +2,6 @@
 
 #[cfg(test)]
 mod golden;
-mod legacy;
 mod snapshot_file;
 pub(crate) mod stored;
 mod view;
@@ -21,9 +20,7 @@ use walrus_common::platform::exec;
 use walrus_metadata::events::{Change, Events};
 use walrus_metadata::state::{Outcome, State};
 
-use self::snapshot_file::{
-    Content, OnlyMeta, StoredSnapshot, decode, decode_content, read_snapshot, reserve_space, write_snapshot,
-};
+use self::snapshot_file::{Content, OnlyMeta, StoredSnapshot, decode, read_snapshot, reserve_space, write_snapshot};
 use self::view::Applied;
 pub(crate) use self::view::View;
 use super::compression::pack_large;
@@ -126,7 +123,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
         };
         let this = self.clone();
         let built = blocking(move || {
-            let header = SnapshotHeader::new(meta.clone(), state.commands);
+            let header = SnapshotHeader::from(meta.clone());
             let body = pack_large(&Content { meta: header, cluster_id: this.cluster_id.get().cloned(), state })?;
             if let Err(error) = this.persist(&meta, &body) {
                 // Not fatal: the log is purged only up to the last durable snapshot.
@@ -168,7 +165,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let level = Arc::clone(&self.view.level);
         let read = blocking(move || {
             level.check_reached(decode::<OnlyMeta>(&body)?.state.level).map_err(io::Error::other)?;
-            Ok((decode_content(&body)?, body))
+            Ok((decode::<Content>(&body)?, body))
         });
         let (content, body) = read.await?;
         self.persist_with_retry(meta, body).await?;

@@ -19,7 +19,6 @@ use walrus_common::level::{Level, LevelTracker};
 use walrus_common::platform::atomic_file;
 use walrus_metadata::state::State;
 
-use super::legacy;
 use crate::MetadataError;
 use crate::raft::compression::unpack;
 use crate::raft::log::file::{VERSION, check_version, crc, u32_at, u64_at};
@@ -66,13 +65,6 @@ pub(super) struct OnlyLevel {
 
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
     Ok(serde_json::from_slice(&unpack(body)?)?)
-}
-
-pub(super) fn decode_content(body: &[u8]) -> io::Result<Content> {
-    decode(body).or_else(|error| match legacy::convert(decode(body)?) {
-        Some(converted) => Ok(serde_json::from_value(converted)?),
-        None => Err(error),
-    })
 }
 
 /// Reserves disk space for snapshots. On the first start that is two files: the current snapshot and the next.

@@ -11,7 +11,6 @@ use super::{Applied, Content, apply_entry, read_snapshot, write_snapshot};
 use crate::MetadataError;
 use crate::controller::voters;
 use crate::raft::compression::pack;
-use crate::raft::messages::SnapshotHeader;
 use crate::raft::types::{Entry, LogId, SnapshotMeta, StoredMembership};
 
 /// The state in a snapshot file, and in the entries that were applied to it since it was read.
@@ -60,7 +59,6 @@ pub(crate) fn write_first_snapshot(path: &Path, first: LogId, cluster_id: &str, 
         last_log_id: Some(first),
         last_membership: StoredMembership::new(Some(first), voters::first_membership(&state)),
     };
-    let content =
-        Content { meta: SnapshotHeader::new(meta, state.commands), cluster_id: Some(cluster_id.to_owned()), state };
+    let content = Content { meta: meta.into(), cluster_id: Some(cluster_id.to_owned()), state };
     write_snapshot(path, &pack(serde_json::to_vec(&content)?))
 }

@@ -12,7 +12,7 @@ use walrus_metadata::events::Events;
 use walrus_metadata::state::State;
 use walrus_security::access::AccessSnapshot;
 
-use super::snapshot_file::{StoredSnapshot, decode_content};
+use super::snapshot_file::{Content, StoredSnapshot, decode};
 use crate::MetadataError;
 use crate::raft::types::{LogId, RaftId, SnapshotMeta, StoredMembership};
 
@@ -38,7 +38,7 @@ impl Applied {
     /// Decodes the snapshot that was read from `path`, or starts empty if there was none.
     pub(super) fn restore(path: &Path, snapshot: Option<&StoredSnapshot>) -> Result<Self, MetadataError> {
         let Some((meta, body)) = snapshot else { return Ok(Applied::default()) };
-        let content = decode_content(body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
+        let content = decode::<Content>(body).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
         Ok(Applied::at(meta, content.state))
     }
 

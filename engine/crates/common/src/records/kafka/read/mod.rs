@@ -58,7 +58,7 @@ impl<'a> RecordReader<'a> {
         if value_bytes > input.limit() {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        // Earlier versions stored batches with wrong deltas, which must not lead a reader past the batch.
+        // A wrong delta must not lead a reader past the batch.
         let delta = offset_delta.clamp(0, i64::from(header.last_delta.max(0))) as u64;
         Ok(Some(Record { delta, time_ms: header.time_ms(time_delta), value_bytes: value_bytes as usize }))
     }

@@ -37,9 +37,7 @@ use crate::MetadataError;
 const FILE_MAGIC: &[u8; 8] = b"WALRMETA";
 const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"WMR2");
 /// Version of the layout above. What the operations contain depends on the feature level instead.
-pub(crate) const VERSION: u32 = 3;
-/// The previous version, which had no compression. Such a file is upgraded to [`VERSION`] when it is opened.
-const VERSION_PLAIN: u32 = 2;
+pub(crate) const VERSION: u32 = 4;
 /// Position of the first half, after the header page.
 const DATA_START: u64 = 4096;
 /// Size of the header fields.
@@ -346,23 +344,20 @@ fn open_file(path: &Path, is_writable: bool) -> Result<(File, u64), MetadataErro
     if header[..8] != *FILE_MAGIC {
         return Err(MetadataError::corrupt(path, "it is not a metadata log"));
     }
-    let found = u32_at(&header, 8);
-    check_version(path, found)?;
+    check_version(path, u32_at(&header, 8))?;
     if crc(&header[..20]) != u32_at(&header, 20) {
         return Err(MetadataError::corrupt(path, "header checksum mismatch"));
-    }
-    if found != VERSION && is_writable {
-        // The header lies within one sector, so this write is atomic.
-        header = encode_header(u64_at(&header, 12));
-        write_durably(&file, &header, 0).map_err(|error| MetadataError::io("upgrade", path, error))?;
     }
     Ok((file, u64_at(&header, 12)))
 }
 
 /// Rejects a metadata file whose format version is not supported.
 pub(crate) fn check_version(path: &Path, found: u32) -> Result<(), MetadataError> {
-    let known = (VERSION_PLAIN..=VERSION).contains(&found);
-    if known { Ok(()) } else { Err(MetadataError::Version { path: path.to_owned(), found, wanted: VERSION }) }
+    if found == VERSION {
+        Ok(())
+    } else {
+        Err(MetadataError::Version { path: path.to_owned(), found, wanted: VERSION })
+    }
 }
 
 fn encode_header(half_bytes: u64) -> [u8; HEADER_BYTES] {

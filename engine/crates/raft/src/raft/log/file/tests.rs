@@ -126,22 +126,6 @@ fn an_unsupported_version_is_rejected() {
 }
 
 #[test]
-fn a_file_of_the_previous_version_is_upgraded() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let (mut log, mut all) = written(dir.path(), 3);
-    let path = log.path.clone();
-    let mut header = encode_header(log.half_bytes);
-    header[8..12].copy_from_slice(&VERSION_PLAIN.to_le_bytes());
-    let sum = crc(&header[..20]);
-    header[20..24].copy_from_slice(&sum.to_le_bytes());
-    log.file.write_all_at(&header, 0).expect("writes");
-    write(&mut log, &mut all, "more");
-    drop(log);
-    assert_eq!(open(dir.path()).expect("opens").1, all);
-    assert_eq!(u32_at(&fs::read(path).expect("reads"), 8), VERSION);
-}
-
-#[test]
 fn growing_the_file_reports_progress_for_every_mebibyte() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (mut log, _) = open(dir.path()).expect("creates");
