@@ -40,7 +40,7 @@ def check(cluster: Cluster, disk: BadDisk) -> None:
     for topic in TOPICS:
         state = wait_until(f"{topic} is sealed", lambda: (it := cluster.state(topic))["phase"] == "open" and it)
         # The replica that serves the reads.
-        file = min((cluster.node(state["leader_node"]).data / "segments").glob(f"{state['topic_id']:016x}-*.seg"))
+        file = min((cluster.node(state["leader_node"]).data / "segments").glob(f"{state['partition_id']:016x}-*.seg"))
         wait_until(f"{topic} is written", lambda: (it := file.read_bytes()).count(PADDING) == RECORDS
                    and (topic.startswith("open") or not it.rstrip(b"\0").endswith(PADDING)))
         disk.ruin(file, PLACES[topic.split("-")[1]][0](file.read_bytes()))
@@ -78,7 +78,7 @@ def check_backlog(cluster: Cluster, disk: BadDisk) -> None:
     state = wait_until("the backlog is sealed",
                        lambda: (it := cluster.state("backlog"))["phase"] == "open" and it["sealed_segments"] and it)
     node, damaged = cluster.node(state["leader_node"]), BACKLOG_RECORDS * 2 // 3
-    file = min((node.data / "segments").glob(f"{state['topic_id']:016x}-*.seg"))
+    file = min((node.data / "segments").glob(f"{state['partition_id']:016x}-*.seg"))
     wait_until("the backlog is written", lambda: (it := file.read_bytes()).count(PADDING) == BACKLOG_RECORDS
                and not it.rstrip(b"\0").endswith(PADDING))
     disk.ruin(file, file.read_bytes().index(values[damaged]) + len(PADDING) // 2)

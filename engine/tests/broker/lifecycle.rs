@@ -24,7 +24,7 @@ fn register_is_idempotent_and_rejects_conflicting_settings() {
     for name in [".", ".."] {
         assert!(client.call(format!("REGISTER {name}")).starts_with("ERR BadRequest "), "{name}");
     }
-    assert_eq!(client.json("STATE t")["settings"]["tier"], "synced");
+    assert_eq!(client.json("STATE t")["settings"]["durability"], "synced");
 }
 
 #[test]
@@ -34,12 +34,12 @@ fn a_deleted_topic_is_gone_with_its_data_and_may_be_registered_again() {
     client.call("REGISTER t segment_entries=5");
     (0..12).for_each(|n| assert_eq!(client.call(format!("PUT t old{n}")), "OK"));
     assert_eq!(other.call("PUT t known to this connection"), "OK");
-    let id = client.json("STATE t")["topic_id"].clone();
+    let id = client.json("STATE t")["partition_id"].clone();
     assert_eq!(client.call("DELETE t"), "OK");
     assert!(client.call("DELETE t").starts_with("ERR UnknownTopic "));
     assert!(other.call("PUT t x").starts_with("ERR UnknownTopic "));
     assert_eq!(client.call("REGISTER t"), "OK");
-    assert_ne!(client.json("STATE t")["topic_id"], id);
+    assert_ne!(client.json("STATE t")["partition_id"], id);
     assert_eq!(other.call("PUT t new"), "OK");
     assert_eq!(client.call("GET t"), "OK new", "its cursors are new as well");
     broker.restart();

@@ -87,7 +87,7 @@ fn records_keep_their_offsets_through_a_restart_and_the_promotion() {
         let sparse: Vec<i64> = (0..20).map(|index| 3 + 10 * index).chain([FAR]).collect();
         assert_eq!(append(&mut client, 0..FAR + 9, &sparse), Ok(FAR + 9));
         let state = broker.client().json("STATE t");
-        assert_eq!((&state["current_segment"], &state["settings"]["tier"]), (&2.into(), &"synced".into()));
+        assert_eq!((&state["current_segment"], &state["settings"]["durability"]), (&2.into(), &"synced".into()));
         broker.restart();
         let mut client = Client::connect(&broker);
         assert_eq!(append(&mut client, FAR + 9..FAR + 10, &[]), Ok(FAR + 10));
@@ -98,7 +98,7 @@ fn records_keep_their_offsets_through_a_restart_and_the_promotion() {
         assert_eq!(client.produce("t", idempotent_batch(&["new"], (7, 0, 0))).base_offset, FAR + 10);
         let state = broker.client().json("STATE t");
         assert_eq!(
-            (&state["last_sealed_entry_offset"], &state["settings"]["tier"]),
+            (&state["last_sealed_entry_offset"], &state["settings"]["durability"]),
             (&(FAR + 10).into(), &durability.into())
         );
         assert_eq!(offsets(&mut client, 0), [&sparse[..], &[FAR + 10]].concat());

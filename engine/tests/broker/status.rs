@@ -40,7 +40,7 @@ fn metrics_have_the_format_of_openraft_metrics() {
     assert_eq!(metrics["last_applied"]["index"], metrics["last_log_index"]);
     assert_eq!(metrics["membership_config"]["membership"]["configs"], json!([[1]]));
     assert_eq!(metrics["walrus"]["topics"], 1);
-    assert_eq!(metrics["walrus"]["possible_losses"], 0);
+    assert_eq!(metrics["walrus"]["data_loss_events"], 0);
 }
 
 #[test]

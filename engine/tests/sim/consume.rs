@@ -134,7 +134,7 @@ pub async fn final_state(node: u64, topic: &str) -> (PartitionId, FinalState) {
                 cursors: cursors.iter().map(|(group, position)| (group.clone(), number(position))).collect(),
                 lost: lost.iter().map(|loss| number(&loss["from"])..number(&loss["next"])).collect(),
             };
-            return (PartitionId(number(&state["topic_id"])), final_state);
+            return (PartitionId(number(&state["partition_id"])), final_state);
         }
         pause(20, 50).await;
     }

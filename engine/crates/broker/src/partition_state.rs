@@ -24,7 +24,6 @@ pub struct PartitionStatus {
     pub segment_leaders: BTreeMap<u64, NodeId>,
     #[serde(rename = "topic")]
     pub name: String,
-    #[serde(rename = "topic_id")]
     pub partition_id: PartitionId,
     pub epoch: Epoch,
     pub phase: PartitionPhase,
@@ -49,7 +48,6 @@ pub struct PartitionStatus {
     pub cursors: BTreeMap<String, Offset>,
     pub settings: TopicConfig,
     /// Numbers of the segments whose local replica cannot be read.
-    #[serde(rename = "unreadable_copies")]
     pub unreadable_replicas: Vec<u64>,
     /// The leader of each partition, if the request names a topic with several partitions.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,7 +87,6 @@ pub enum PartitionPhase {
     Sealing,
     Sealed,
     /// Appends fail with this error.
-    #[serde(rename = "refusing")]
     Rejecting(String),
 }
 

@@ -1,7 +1,7 @@
 //! Finds what a partition's folder still holds when a manifest or a segment is damaged.
 //!
 //! Each segment begins with a *label*: a manifest that lists only that segment, and the gaps next to it. The segments
-//! can therefore be put in order without any manifest. Releases up to 0.3.0 wrote no labels.
+//! can therefore be put in order without any manifest. A label that is too large for its page is left out.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -80,7 +80,7 @@ impl Folder {
         let key = self.key(id, name);
         let page = self.objects().get(&key, Some(LABEL.start as u64..LABEL.end as u64)).await?;
         let text = page.split(|byte| *byte == 0).next().unwrap_or_default();
-        let (mut label, _) = Manifest::decode(text).map_err(|reason| self.corrupt(id, name, &reason))?;
+        let (mut label, _) = Manifest::decode(text).map_err(|error| error.at(key.clone()))?;
         let is_own = label.partition_id == id;
         let segment = label.segments.first_mut().filter(|segment| is_own && segment.name() == name);
         let segment = segment.ok_or_else(|| self.corrupt(id, name, &"it belongs under another key"))?;

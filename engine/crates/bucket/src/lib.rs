@@ -29,7 +29,7 @@ use walrus_store::sealed::{Extent, Trailer};
 
 pub use self::damage::{Labels, tile};
 pub use self::keys::ObjectName;
-pub use self::manifest::{Manifest, SegmentObject};
+pub use self::manifest::{Manifest, ManifestError, SegmentObject};
 
 /// The name of the object in the [owner folder](Folder::owner_folder) that shows that two clusters use one folder.
 pub const CONFLICT: &str = "conflict";
@@ -37,7 +37,7 @@ pub const CONFLICT: &str = "conflict";
 /// The reason why a request to the bucket failed. The text names the object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BucketError {
-    /// The URL or the environment does not describe a usable bucket.
+    /// The URL or the environment does not describe a usable bucket, or an object has the format of another release.
     #[error("{0}")]
     Invalid(String),
     /// The store has no such object. That does not prove a loss, because stores say the same about a missing bucket.
@@ -224,7 +224,7 @@ impl Folder {
             Ok((manifest, _)) if (manifest.partition_id, manifest.attempt) != (partition_id, attempt) => {
                 Err(corrupt(key, &"it belongs under another key"))
             }
-            decoded => decoded.map_err(|reason| corrupt(key, &reason)),
+            decoded => decoded.map_err(|error| error.at(key)),
         }
     }
 

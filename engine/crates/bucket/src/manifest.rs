@@ -8,20 +8,42 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::level::is_default;
+use walrus_common::level::{MOVE_DATA_REMEDY, is_default};
 use walrus_common::types::{Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::{Attempt, Loss, Offloaded, OldestSegment, TopicConfig};
 use walrus_store::format::{Crc, DATA_START};
 
-use crate::ObjectName;
+use crate::{BucketError, ObjectName};
 
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
 struct FirstLine {
     format: u32,
     checksum: u32,
+}
+
+/// Why an object cannot be read as a manifest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ManifestError {
+    Corrupt(String),
+    /// The object is intact, but another release has written it in this format.
+    OtherFormat(u32),
+}
+
+impl ManifestError {
+    /// Another format does not count as damage. A reader would otherwise skip the object, and report its records as
+    /// lost.
+    pub(crate) fn at(self, key: String) -> BucketError {
+        match self {
+            ManifestError::Corrupt(reason) => BucketError::Corrupt { key, reason },
+            ManifestError::OtherFormat(format) => {
+                let remedy = if format < FORMAT { MOVE_DATA_REMEDY } else { "use a newer release of Walrus" };
+                BucketError::Invalid(format!("{key} has format {format}, but this release reads {FORMAT}; {remedy}"))
+            }
+        }
+    }
 }
 
 /// The offloaded part of a partition at one time.
@@ -138,17 +160,23 @@ impl Manifest {
         ([&first[..], b"\n", &body].concat(), checksum)
     }
 
-    /// Verifies and decodes an object. Returns the manifest and its checksum, or the reason why it is invalid.
-    pub fn decode(bytes: &[u8]) -> Result<(Self, u32), String> {
+    /// Verifies and decodes an object. Returns the manifest and its checksum.
+    pub fn decode(bytes: &[u8]) -> Result<(Self, u32), ManifestError> {
+        let corrupt = |reason: &str| ManifestError::Corrupt(reason.to_owned());
         let (first, body) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1));
-        let FirstLine { format, checksum } = serde_json::from_slice(first).map_err(|_| "it is not a manifest")?;
-        if format != FORMAT {
-            return Err(format!("it has format {format}, which needs a newer version of Walrus"));
-        }
+        let FirstLine { format, checksum } =
+            serde_json::from_slice(first).map_err(|_| corrupt("it is not a manifest"))?;
         if Crc::of(body) != checksum {
-            return Err("checksum mismatch".to_owned());
+            return Err(corrupt("checksum mismatch"));
         }
-        Ok((serde_json::from_slice(body).map_err(|error| error.to_string())?, checksum))
+
+        // The checksum does not cover the number of the format, so the body shows whether that number is damaged.
+        match serde_json::from_slice(body) {
+            Ok(manifest) if format == FORMAT => Ok((manifest, checksum)),
+            Ok(_) => Err(corrupt("its format has the wrong number")),
+            Err(error) if format == FORMAT => Err(corrupt(&error.to_string())),
+            Err(_) => Err(ManifestError::OtherFormat(format)),
+        }
     }
 
     /// Returns the segments that end after `offset`.
@@ -177,16 +205,37 @@ impl Manifest {
 
 #[cfg(test)]
 mod tests {
+    use walrus_common::golden::{self, Fixture};
+
     use super::*;
 
-    /// Buckets outlive releases, so this file must stay readable.
-    const GOLDEN: &[u8] = include_bytes!("golden/level3/partition.manifest");
+    const FIXTURE: Fixture = golden::fixture!("golden/manifest.json");
+
+    fn example() -> Manifest {
+        FIXTURE.decode().remove(0)
+    }
+
+    #[test]
+    fn a_manifest_keeps_its_format() {
+        // The fixture of the metadata commands has all variants of the enums in a topic's config.
+        golden::check_except::<Manifest>(FIXTURE, &["balance", "synced", "all"]);
+        let (encoded, checksum) = example().encode();
+        assert!(encoded.starts_with(format!("{{\"format\":2,\"checksum\":{checksum}}}\n").as_bytes()));
+    }
+
+    #[test]
+    fn a_manifest_of_0_5_0_is_refused_and_is_not_mistaken_for_damage() {
+        let body = serde_json::to_string(&example()).expect("serializes").replace("durability", "tier");
+        let object = format!("{{\"format\":1,\"checksum\":{}}}\n{body}", Crc::of(body.as_bytes()));
+        let error = Manifest::decode(object.as_bytes()).expect_err("is refused").at("key".into());
+        assert!(!error.is_damage() && error.to_string().contains(MOVE_DATA_REMEDY), "{error}");
+    }
 
     #[test]
     fn a_manifest_survives_a_round_trip_and_is_described_by_its_segments() {
-        let (manifest, checksum) = Manifest::decode(GOLDEN).expect("is intact");
-        let (encoded, new_checksum) = manifest.encode();
-        assert_eq!(Manifest::decode(&encoded), Ok((manifest.clone(), new_checksum)));
+        let manifest = example();
+        let (encoded, checksum) = manifest.encode();
+        assert_eq!(Manifest::decode(&encoded), Ok((manifest.clone(), checksum)));
         let described = manifest.describe(checksum);
         assert_eq!((described.start.0, described.end.0, described.bytes, described.max_time_ms), (10, 40, 6000, 15));
         assert_eq!(described.oldest, Some(OldestSegment { end: Offset(20), bytes: 2000, age_from_ms: 7 }));
@@ -195,13 +244,12 @@ mod tests {
 
     #[test]
     fn every_change_and_truncation_is_detected() {
-        for position in 0..GOLDEN.len() {
-            let mut changed = GOLDEN.to_vec();
+        let (encoded, _) = example().encode();
+        let is_corrupt = |bytes: &[u8]| matches!(Manifest::decode(bytes), Err(ManifestError::Corrupt(_)));
+        for position in 0..encoded.len() {
+            let mut changed = encoded.clone();
             changed[position] ^= 1;
-            assert!(
-                Manifest::decode(&changed).is_err() && Manifest::decode(&GOLDEN[..position]).is_err(),
-                "{position}"
-            );
+            assert!(is_corrupt(&changed) && is_corrupt(&encoded[..position]), "{position}");
         }
     }
 }

@@ -1,19 +1,75 @@
 //! Test helpers that pin the formats that nodes store and send.
 //!
 //! Stored and transmitted JSON is derived from Rust names, so a rename can change a format, and a renamed
-//! `#[serde(default)]` field silently loads as its default. A fixture is a JSON array of values of one type, in which
-//! every variant occurs and every field has a non-default value at least once. If a test fails after a rename, add
-//! `#[serde(rename = "...")]` and leave the fixture unchanged.
+//! `#[serde(default)]` field silently loads as its default. Each type has one fixture: a JSON array of values, in which
+//! every variant occurs and every field has a non-default value at least once.
 //!
-//! Each [feature level](crate::level) has its own fixtures, in `golden/level1` and so on, which never change once the
-//! level is released. A later level lists only the values that are new in it, and the test joins the files with
-//! `concat!`. The older files then prove that a new field is not written unless it is used.
+//! While the [feature level](crate::level) is not released, a format may change. Edit the names and add the values in
+//! its JSON fixture, and run the tests with `UPDATE_GOLDEN=1`. That rewrites every fixture as the code now writes it.
+//! Once the level is released, its values must stay: keep an old name with a `rename` attribute, and only add values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use std::path::Path;
+use std::{env, fs};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+pub use crate::golden_fixture as fixture;
+
+/// The expected form of some values. It comes from [`fixture!`], or from a string.
+#[derive(Clone, Copy)]
+pub struct Fixture {
+    pub text: &'static str,
+    /// The source file of the test, and the path from its folder to the fixture.
+    pub file: Option<(&'static str, &'static str)>,
+}
+
+/// Includes the [`Fixture`](crate::golden::Fixture) at a path that is relative to the calling file.
+#[macro_export]
+macro_rules! golden_fixture {
+    ($path:literal) => {
+        $crate::golden::Fixture { text: include_str!($path), file: Some((file!(), $path)) }
+    };
+}
+
+impl From<&'static str> for Fixture {
+    fn from(text: &'static str) -> Self {
+        Fixture { text, file: None }
+    }
+}
+
+impl Fixture {
+    /// Returns the values of a JSON fixture.
+    #[track_caller]
+    pub fn decode<T: Deserialize<'static>>(self) -> Vec<T> {
+        serde_json::from_str(self.text).expect("the fixture suits the type; edit it if the format has changed")
+    }
+
+    /// Returns the text, after replacing the file with `current` if `UPDATE_GOLDEN` is set.
+    fn updated(self, current: impl FnOnce() -> String) -> String {
+        let Some((source, path)) = self.file.filter(|_| env::var_os("UPDATE_GOLDEN").is_some()) else {
+            return self.text.to_owned();
+        };
+        // The source's path starts at the root of the workspace, but a test runs in the folder of its package.
+        let package = env::current_dir().expect("the test has a working directory");
+        let root = package.ancestors().find(|dir| dir.join(source).exists()).expect("the source exists");
+        let text = current();
+        fs::write(root.join(Path::new(source).with_file_name(path)), &text).expect("the fixture is writable");
+        text
+    }
+
+    /// Returns the values of a JSON fixture of `T`, which is written with one value per line.
+    fn values<T: Serialize + Deserialize<'static>>(self) -> Vec<Value> {
+        let text = self.updated(|| {
+            let line = |value: &T| serde_json::to_string(value).expect("serializes");
+            let lines: Vec<String> = self.decode().iter().map(line).collect();
+            format!("[\n  {}\n]\n", lines.join(",\n  "))
+        });
+        serde_json::from_str(&text).expect("the fixture is a JSON array")
+    }
+}
 
 /// The fields of each of openraft's structs, in alphabetical order. They ignore unknown fields, so only these fixtures
 /// notice when a new version of openraft changes them.
@@ -34,16 +90,17 @@ const OPENRAFT_STRUCTS: [&str; 10] = [
 /// variant of every enum that occurs in it, and that an unknown field is rejected everywhere. A node that dropped such
 /// a field would diverge from the others.
 #[track_caller]
-pub fn check<T: Serialize + Deserialize<'static>>(fixture: &str) {
+pub fn check<T: Serialize + Deserialize<'static>>(fixture: impl Into<Fixture>) {
     check_except::<T>(fixture, &[]);
 }
 
 /// Like [`check`], but an enum that has a variant named in `partial` need not be complete. For enums that belong to
 /// a dependency or have their own fixture.
 #[track_caller]
-pub fn check_except<T: Serialize + Deserialize<'static>>(fixture: &str, partial: &[&str]) {
-    check_round_trip::<T>(fixture, partial);
-    for value in values(fixture) {
+pub fn check_except<T: Serialize + Deserialize<'static>>(fixture: impl Into<Fixture>, partial: &[&str]) {
+    let values = fixture.into().values::<T>();
+    check_round_trip::<T>(&values, partial);
+    for value in values {
         for (pointer, part) in parts(&value, "") {
             let Some(fields) = part.as_object() else { continue };
             let names = fields.keys().map(String::as_str).collect::<BTreeSet<_>>();
@@ -58,19 +115,19 @@ pub fn check_except<T: Serialize + Deserialize<'static>>(fixture: &str, partial:
 /// Like [`check`], but allows unknown fields. For files that never leave their node, and for stored
 /// records whose reader would otherwise skip them.
 #[track_caller]
-pub fn check_local<T: Serialize + Deserialize<'static>>(fixture: &str) {
-    check_round_trip::<T>(fixture, &[]);
+pub fn check_local<T: Serialize + Deserialize<'static>>(fixture: impl Into<Fixture>) {
+    check_round_trip::<T>(&fixture.into().values::<T>(), &[]);
 }
 
 /// Asserts that `fixture` lists these binary messages in hexadecimal, one per line.
 #[track_caller]
-pub fn check_bytes(fixture: &str, messages: impl IntoIterator<Item = Vec<u8>>) {
+pub fn check_bytes(fixture: impl Into<Fixture>, messages: impl IntoIterator<Item = Vec<u8>>) {
     let mut found = String::new();
     for message in messages {
         message.iter().try_for_each(|byte| write!(found, "{byte:02x}")).expect("a string accepts any text");
         found.push('\n');
     }
-    assert_eq!(found, fixture, "the binary format has changed to:\n{found}");
+    assert_eq!(found, fixture.into().updated(|| found.clone()), "the binary format has changed");
 }
 
 /// Returns the bytes that `write` produces.
@@ -80,19 +137,12 @@ pub fn written(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     bytes
 }
 
-/// Parses a fixture, which is one JSON array per feature level.
-fn values(fixture: &str) -> Vec<Value> {
-    let arrays = serde_json::Deserializer::from_str(fixture).into_iter::<Vec<Value>>();
-    arrays.flat_map(|array| array.expect("the fixture consists of JSON arrays")).collect()
-}
-
 #[track_caller]
-fn check_round_trip<T: Serialize + Deserialize<'static>>(fixture: &str, partial: &[&str]) {
-    let values = values(fixture);
+fn check_round_trip<T: Serialize + Deserialize<'static>>(values: &[Value], partial: &[&str]) {
     assert!(!values.is_empty(), "the fixture is empty");
     // Maps all variants of an enum to those that the fixture contains.
     let mut enums: BTreeMap<Vec<String>, BTreeSet<String>> = BTreeMap::new();
-    for value in &values {
+    for value in values {
         let decoded = decode::<T>(value).unwrap_or_else(|error| panic!("cannot deserialize {value}: {error}"));
         assert_eq!(&serde_json::to_value(decoded).expect("serializes"), value, "the JSON format has changed");
         for (pointer, part) in parts(value, "") {
@@ -165,7 +215,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "deny_unknown_fields")]
     fn detects_a_struct_that_drops_unknown_fields() {
-        check::<Sample>(r#"[{"results": [{"Ok": 1}]}] [{"results": [{"Err": 2}]}]"#);
+        check::<Sample>(r#"[{"results": [{"Ok": 1}]}, {"results": [{"Err": 2}]}]"#);
     }
 
     #[test]

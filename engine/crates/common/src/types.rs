@@ -338,7 +338,6 @@ impl fmt::Display for Offset {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SegmentUid {
-    #[serde(rename = "topic_id")]
     pub partition_id: PartitionId,
     /// Position of the segment in its partition's chain, starting at 1. In a file that compaction has written, the high
     /// bits hold [`SegmentUid::rewrite`], so use [`SegmentUid::position`] unless the segment is the last one.

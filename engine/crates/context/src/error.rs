@@ -24,18 +24,15 @@ pub enum ErrorKind {
     TopicExists,
     /// The offset is below the log start offset or above the high watermark.
     OffsetOutOfRange {
-        #[serde(rename = "first")]
         log_start_offset: Offset,
         /// Offset of the next record to be written.
         next: Offset,
     },
     /// An idempotent producer skipped a sequence number. The request had no effect.
-    #[serde(rename = "OutOfSequence")]
     OutOfOrderSequence,
     /// The idempotent batch is already stored, at an offset that is no longer known. The request had no effect.
     DuplicateSequence,
     /// The producer was fenced by a newer epoch of the same producer id. The request had no effect.
-    #[serde(rename = "OldProducer")]
     InvalidProducerEpoch,
     /// A topic setting is unknown or has an invalid value. The request had no effect.
     InvalidConfig,

@@ -249,6 +249,6 @@ mod tests {
         let (from, incarnation_id, to, address) = (NodeId(4), 5, NodeId(6), "a:1".into());
         let hello = Hello { purpose: Purpose::Data, membership, from, incarnation_id, to, address, levels };
         let reply = HelloReply { verdict: Verdict::Incompatible, membership, node_id: from, incarnation_id, levels };
-        golden::check_bytes(include_str!("golden/level1/handshake.hex"), [hello.encode(), reply.encode()]);
+        golden::check_bytes(golden::fixture!("golden/handshake.hex"), [hello.encode(), reply.encode()]);
     }
 }

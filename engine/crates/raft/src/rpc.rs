@@ -36,9 +36,7 @@ pub(crate) enum Request {
     /// Asks the Raft leader for a lease. `full` is true if the sender's disk cannot accept records.
     Lease {
         node_id: NodeId,
-        #[serde(rename = "run_id")]
         incarnation_id: u64,
-        #[serde(default)]
         full: bool,
         /// The length that the sender asks for.
         length_ms: u32,

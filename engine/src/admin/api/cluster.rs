@@ -40,7 +40,7 @@ struct StatusRow {
     fully_replicated: bool,
     replicas_wanted: usize,
     write_quorum: u32,
-    tier: Durability,
+    durability: Durability,
     losses: u64,
 }
 
@@ -76,7 +76,7 @@ impl StatusRow {
             fully_replicated,
             replicas_wanted: state.target_replicas(config),
             write_quorum: last.write_quorum,
-            tier: config.effective_durability(),
+            durability: config.effective_durability(),
             losses: info.losses,
         }
     }

@@ -71,7 +71,7 @@ fn stalled_frames_give_way_to_a_large_request() {
     eventually("the memory is overdrawn", || used() > 20 << 20);
     client.send_bytes(&request);
     assert_eq!(client.receive(), b"OK");
-    let mut timeouts = || client.json("METRICS")["walrus"]["deadlines_missed"].as_u64().expect("a number");
+    let mut timeouts = || client.json("METRICS")["walrus"]["connection_timeouts"].as_u64().expect("a number");
     eventually("a stalled client is disconnected", || timeouts() > 0);
     assert!(began.elapsed() < FRAME_TIMEOUT);
 }

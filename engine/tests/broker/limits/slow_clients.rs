@@ -34,7 +34,7 @@ fn a_frame_sent_byte_by_byte_times_out() {
     assert!(started.elapsed() >= Duration::from_millis(300));
     let mut observer = broker.client();
     assert_eq!(observer.call("PUT t others are served"), "OK");
-    assert_eq!(observer.json("METRICS")["walrus"]["deadlines_missed"], 1);
+    assert_eq!(observer.json("METRICS")["walrus"]["connection_timeouts"], 1);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_client_that_never_reads_is_throttled_and_then_disconnected() {
         sent += 1;
     }
     let mut observer = broker.client();
-    eventually("the client is disconnected", || observer.json("METRICS")["walrus"]["deadlines_missed"] == 1);
+    eventually("the client is disconnected", || observer.json("METRICS")["walrus"]["connection_timeouts"] == 1);
     eventually("the client's memory is released", || {
         observer.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64() < Some(2 << 20)
     });

@@ -92,6 +92,6 @@ impl Peer {
 pub fn last_at(cluster: &Cluster, node: u64, topic: &str) -> SegmentAt {
     let state: Value = cluster.state(node, topic);
     let number = |name: &str| state[name].as_u64().unwrap();
-    let uid = SegmentUid { partition_id: PartitionId(number("topic_id")), number: number("current_segment") };
+    let uid = SegmentUid { partition_id: PartitionId(number("partition_id")), number: number("current_segment") };
     SegmentAt { uid, epoch: Epoch(number("epoch")) }
 }

@@ -56,7 +56,6 @@ pub enum BrokerRequest<'a> {
         /// interrupt it.
         wait_ms: Option<u64>,
         /// The format in which the records are returned.
-        #[serde(rename = "form")]
         format: RecordFormat,
     },
     /// Returns the partition's settings, segments and cursors as JSON.

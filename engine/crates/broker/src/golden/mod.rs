@@ -16,18 +16,18 @@ use super::share_groups::peers;
 
 #[test]
 fn forwarded_requests() {
-    golden::check::<BrokerRequest<'_>>(include_str!("level1/requests.json"));
+    golden::check::<BrokerRequest<'_>>(golden::fixture!("requests.json"));
 }
 
 #[test]
 fn requests_for_share_groups() {
-    golden::check::<peers::Request>(include_str!("level3/queue_requests.json"));
-    golden::check_except::<peers::Response>(include_str!("level3/queue_responses.json"), &["NotShareGroup"]);
+    golden::check::<peers::Request>(golden::fixture!("queue_requests.json"));
+    golden::check_except::<peers::Response>(golden::fixture!("queue_responses.json"), &["NotShareGroup"]);
 }
 
 #[test]
 fn error_kinds() {
-    golden::check::<ErrorKind>(include_str!("level1/error_kinds.json"));
+    golden::check::<ErrorKind>(golden::fixture!("error_kinds.json"));
 }
 
 #[test]
@@ -50,12 +50,12 @@ fn forwarded_writes_and_responses() {
         Err(error()),
     ];
     let responses = responses.map(|response| written(|out| put_response(out, &response)));
-    golden::check_bytes(include_str!("level1/forwarded.hex"), groups.into_iter().chain(outcomes).chain(responses));
+    golden::check_bytes(golden::fixture!("forwarded.hex"), groups.into_iter().chain(outcomes).chain(responses));
 }
 
 #[test]
 fn forwarded_batches() {
     let at = SegmentAt { uid: SegmentUid { partition_id: PartitionId(2), number: 3 }, epoch: Epoch(4) };
     let group = written(|out| put_batch_group(out, "orders/1", at, b"abc"));
-    golden::check_bytes(include_str!("level3/forwarded_batch.hex"), [group]);
+    golden::check_bytes(golden::fixture!("forwarded_batch.hex"), [group]);
 }

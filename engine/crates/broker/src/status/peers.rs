@@ -174,16 +174,8 @@ mod tests {
 
     #[test]
     fn the_messages_keep_their_format() {
-        golden::check::<Request>(concat!(
-            include_str!("golden/level2/requests.json"),
-            include_str!("golden/level4/requests.json")
-        ));
-        golden::check::<Response>(concat!(
-            include_str!("golden/level2/responses.json"),
-            include_str!("golden/level3/responses.json"),
-            include_str!("golden/level4/responses.json"),
-            include_str!("golden/level5/responses.json")
-        ));
+        golden::check::<Request>(golden::fixture!("golden/requests.json"));
+        golden::check::<Response>(golden::fixture!("golden/responses.json"));
     }
 
     #[test]

@@ -18,7 +18,6 @@ pub struct BrokerMetrics {
     pub disk_id: String,
     pub free_bytes: u64,
     pub writeback_backlog_bytes: u64,
-    #[serde(rename = "disk_refuses")]
     pub disk_write_blocked: bool,
     pub ready: bool,
     /// Whether any node of the cluster has `--migrate-security`.
@@ -29,22 +28,16 @@ pub struct BrokerMetrics {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub slow_nodes: Vec<(NodeId, Delays)>,
     /// `None` if the lease does not expire, as in a single-node cluster.
-    #[serde(rename = "lease_left_ms")]
     pub lease_remaining_ms: Option<u64>,
     /// The factor by which overload has extended the timeouts between nodes.
-    #[serde(default)]
     pub timeout_factor: u64,
-    #[serde(rename = "topics_led")]
     pub leader_partitions: u64,
     pub uptime_ms: u64,
     pub topics: u64,
     pub partitions: u64,
     pub segments: u64,
-    #[serde(rename = "under_replicated")]
     pub under_replicated_segments: u64,
-    #[serde(rename = "unreadable_copies")]
     pub unreadable_replicas: u64,
-    #[serde(rename = "possible_losses")]
     pub data_loss_events: u64,
     pub connections: u64,
     pub connections_max: u64,
@@ -58,7 +51,6 @@ pub struct BrokerMetrics {
     pub group_member_bytes: u64,
     /// The transaction coordinators that have stopped because their logs have lost records.
     pub damaged_coordinators: u64,
-    #[serde(rename = "deadlines_missed")]
     pub connection_timeouts: u64,
     /// The groups that the node coordinates, without the ages of their lags.
     pub consumers: Vec<GroupRow>,

@@ -32,7 +32,6 @@ pub struct Placement {
     /// The node that appends.
     pub leader: NodeId,
     /// The only incarnation of the leader that may append.
-    #[serde(rename = "leader_run")]
     pub leader_incarnation: u64,
     /// The replica set, including the leader.
     pub replicas: Vec<Replica>,
@@ -63,13 +62,11 @@ pub struct Closing {
     /// Cursors that moved since they were last committed.
     pub cursors: Vec<CursorMove>,
     /// True if the leader is shutting down or cannot make progress, so that another node should lead the next segment.
-    #[serde(default)]
     pub hands_over: bool,
     /// See [`SegmentInfo::max_time_ms`](crate::state::SegmentInfo::max_time_ms).
     pub max_time_ms: i64,
     /// See [`SegmentInfo::incomplete`](crate::state::SegmentInfo::incomplete).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "short")]
     pub incomplete: Vec<NodeId>,
     /// The last stable offset, if the leader knows it. The first one makes the partition transactional. See
     /// [`TransactionBounds`](crate::state::TransactionBounds).
@@ -151,7 +148,6 @@ pub enum Command {
         node_id: NodeId,
         generation: u64,
         /// True if the node's disk is lost. See [`State::declared_dead`](crate::state::State::declared_dead).
-        #[serde(default)]
         lost: bool,
     },
     /// Removes a leaving node that is no longer in any replica set. Proposed by the Raft leader.
@@ -202,7 +198,6 @@ pub enum Command {
     SetThrottles { node_id: Option<NodeId>, from: ThrottleRates, to: ThrottleRates },
     /// Advances a partition's log start offset. The partition's leader has validated `upto`.
     DeleteRecords {
-        #[serde(rename = "topic_id")]
         partition_id: PartitionId,
         /// First offset to keep.
         upto: Offset,
@@ -225,7 +220,6 @@ pub enum Command {
     SetReplicas {
         /// The proposer's incarnation. The command is stale once that node has restarted, because the new incarnation
         /// may have deleted the replica that the old one fetched.
-        #[serde(rename = "run_id")]
         incarnation_id: u64,
         uid: SegmentUid,
         /// The expected current replica set.
@@ -260,7 +254,6 @@ pub enum Command {
     AcceptLosses { partitions: Vec<(PartitionId, u64)> },
     /// Deletes the sealed or evicted segments that end at or below an offset.
     Trim {
-        #[serde(rename = "topic_id")]
         partition_id: PartitionId,
         /// First offset to keep (rounded down to a segment's start, unless that segment is evicted).
         upto: Offset,

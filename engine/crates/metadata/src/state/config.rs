@@ -32,23 +32,18 @@ const TIERED_SEGMENT_MS: u64 = 3_600_000;
 #[serde(deny_unknown_fields)]
 pub struct TopicConfig {
     /// Number of partitions.
-    #[serde(default = "one")]
     pub partitions: u32,
     /// How the leader of a partition's next segment is chosen.
-    #[serde(default)]
     pub rotation: Rotation,
     /// True if the cleanup policy lacks `delete`, so that the retention limits do not apply. Whether it has `compact`
     /// is a separate matter; see [`TopicConfig::compaction`].
-    #[serde(default, rename = "compact")]
     pub ignores_retention: bool,
     /// Replication factor. It is capped at the number of nodes when a segment is opened.
     pub replicas: u32,
     /// The durability with which the topic was created. It never changes, because existing segments depend on it. See
     /// [`TopicConfig::effective_durability`].
-    #[serde(rename = "tier")]
     pub durability: Durability,
     /// How many replicas an acknowledgement waits for.
-    #[serde(default)]
     pub acks: AckPolicy,
     /// The user whose limits the topic counts against. It grants no access.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -140,10 +135,6 @@ pub struct Tiering {
     pub local_retention_ms: Option<u64>,
     /// The oldest offloaded segments are evicted while the chain is larger than this. `None`: no limit.
     pub local_retention_bytes: Option<u64>,
-}
-
-fn one() -> u32 {
-    1
 }
 
 impl TopicConfig {

@@ -15,7 +15,6 @@ pub struct CursorInfo {
     pub generation: u64,
     /// When the group was last seen in use, in milliseconds since the Unix epoch by the partition leader's clock. 0 if
     /// unknown.
-    #[serde(default)]
     pub used_ms: u64,
 }
 

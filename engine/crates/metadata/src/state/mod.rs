@@ -72,7 +72,6 @@ pub const DEFAULT_LEASE_LENGTH: Duration = Duration::from_millis(1000);
 pub struct Incarnation {
     /// [`NodeId::NONE`] until a node has been chosen.
     pub node_id: NodeId,
-    #[serde(rename = "run_id")]
     pub incarnation_id: u64,
 }
 
@@ -84,17 +83,13 @@ pub struct State {
     /// partition, which becomes the partition's id.
     pub commands: u64,
     /// The cluster's feature level. Every registered node supports it. See [`walrus_common::level`].
-    #[serde(default, skip_serializing_if = "is_default")]
     pub level: Level,
     /// Nodes by id.
     pub nodes: BTreeMap<NodeId, NodeInfo>,
     /// Nodes that are being decommissioned.
-    #[serde(default)]
     pub leaving: BTreeSet<NodeId>,
     /// Leaving nodes whose disks an operator has declared lost. Recovery and repair do not wait for them while they are
     /// unreachable.
-    #[serde(default)]
-    #[serde(rename = "given_up")]
     pub declared_dead: BTreeSet<NodeId>,
     /// Latest generation of every node id ever registered, including removed nodes.
     pub(crate) generations: BTreeMap<NodeId, u64>,

@@ -34,7 +34,6 @@ pub enum Phase {
     Sealing {
         recoverer: NodeId,
         /// The only incarnation of `recoverer` that may complete the recovery.
-        #[serde(rename = "recoverer_run")]
         recoverer_incarnation: u64,
     },
     /// The segment is immutable.
@@ -64,7 +63,6 @@ pub struct SegmentInfo {
     /// The only node that may append.
     pub leader: NodeId,
     /// The only incarnation of the leader that may append.
-    #[serde(rename = "leader_run")]
     pub leader_incarnation: u64,
     /// The replica set, including the leader.
     pub replicas: Vec<Replica>,
@@ -85,7 +83,6 @@ pub struct SegmentInfo {
     pub max_time_ms: Option<i64>,
     /// Nodes whose replica was incomplete when the segment was sealed and that have not reported it complete since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "short")]
     pub incomplete: Vec<NodeId>,
 }
 
@@ -126,15 +123,11 @@ pub struct PartitionInfo {
     pub cursors: BTreeMap<String, CursorInfo>,
     /// Initial generation of a new group's cursor. It exceeds the generation of every deleted group, so that a delayed
     /// commit for a deleted group has no effect.
-    #[serde(default)]
     pub first_generation: u64,
     /// Records below this offset are deleted, although their segment may still exist. `DeleteRecords` raises it, and so
     /// does retention once the partition has a manifest.
-    #[serde(default)]
-    #[serde(rename = "kept_from")]
     pub log_start_offset: Offset,
     /// The gaps that retention has not passed yet, in offset order.
-    #[serde(default)]
     pub lost: Vec<Loss>,
     /// The ranges before gaps in which intact transactional records count as aborted, because their marker may have
     /// been lost. They are reported like gaps, but readers do not skip them.
@@ -149,7 +142,6 @@ pub struct PartitionInfo {
     #[serde(default, skip_serializing_if = "Holes::is_empty")]
     pub holes: Holes,
     /// Number of the command that last changed the chain or the topic's settings.
-    #[serde(default)]
     pub changed: u64,
     /// `None` if the partition has never been part of a transaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]

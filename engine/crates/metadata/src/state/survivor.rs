@@ -176,6 +176,7 @@ mod tests {
 
     use super::*;
     use crate::state::fixtures;
+    use crate::state::fixtures::cluster_in_racks;
 
     #[test]
     fn missing_records_become_gaps_and_nothing_on_the_disk_is_assigned_again() {
@@ -197,8 +198,8 @@ mod tests {
         let held = Holdings { files: files.map(|(uid, count)| (uid, (count, 100))).into(), fenced: [uid(7)].into() };
         assert_eq!([uid(5), uid(6), unknown].map(|uid| state.is_older_than(uid)), [false, true, true]);
 
-        let info = r#"{"generation": 0, "disk_id": "d", "run_id": 1, "peer_address": "", "client_address": ""}"#;
-        let remains = state.keep_only(NodeId(2), serde_json::from_str(info).expect("a node"), &held, 0);
+        let info = cluster_in_racks(&[""]).nodes[&NodeId(1)].clone();
+        let remains = state.keep_only(NodeId(2), NodeInfo { disk_id: "d".into(), incarnation_id: 1, ..info }, &held, 0);
 
         let partition = state.named("t");
         let tail = partition.last().base_offset;

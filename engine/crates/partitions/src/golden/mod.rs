@@ -10,40 +10,23 @@ use super::rpc::transactions;
 
 #[test]
 fn calls() {
-    golden::check::<ReplicaRequest>(concat!(
-        include_str!("level1/calls.json"),
-        include_str!("level2/calls.json"),
-        include_str!("level3/lag_calls.json"),
-        include_str!("level3/brief_report.json"),
-        include_str!("level4/next_intact.json"),
-        include_str!("level5/throttled_read.json"),
-        include_str!("level5/fsync_deferred.json")
-    ));
+    golden::check::<ReplicaRequest>(golden::fixture!("calls.json"));
 }
 
 #[test]
 fn call_replies() {
-    golden::check::<ReplicaResponse>(concat!(
-        include_str!("level1/call_replies.json"),
-        include_str!("level2/call_replies.json"),
-        include_str!("level3/lag_replies.json"),
-        include_str!("level3/index_limits.json"),
-        include_str!("level4/holes.json"),
-        include_str!("level4/next_intact_replies.json"),
-        include_str!("level5/throttled_read_replies.json"),
-        include_str!("level5/fsync_deferred_replies.json")
-    ));
+    golden::check::<ReplicaResponse>(golden::fixture!("call_replies.json"));
 }
 
 #[test]
 fn transaction_calls() {
-    golden::check::<transactions::Request>(include_str!("level2/transaction_requests.json"));
-    golden::check::<transactions::Response>(include_str!("level2/transaction_responses.json"));
+    golden::check::<transactions::Request>(golden::fixture!("transaction_requests.json"));
+    golden::check::<transactions::Response>(golden::fixture!("transaction_responses.json"));
 }
 
 #[test]
 fn open() {
-    golden::check::<Open>(include_str!("level1/open.json"));
+    golden::check::<Open>(golden::fixture!("open.json"));
 }
 
 #[test]
@@ -58,9 +41,8 @@ fn replication_frames() {
         Message::Rejected { at, fence_epoch: Epoch(5) },
         Message::Ping,
         Message::Later { at },
+        Message::HasConsumers { at },
     ];
     let encoded = messages.map(|message| golden::written(|out| message.encode(out)));
-    golden::check_bytes(include_str!("level1/replication.hex"), encoded);
-    let has_consumers = golden::written(|out| Message::HasConsumers { at }.encode(out));
-    golden::check_bytes(include_str!("level3/replication.hex"), [has_consumers]);
+    golden::check_bytes(golden::fixture!("replication.hex"), encoded);
 }

@@ -49,7 +49,6 @@ pub(crate) struct Open {
 pub struct Spec {
     uid: SegmentUid,
     epoch: Epoch,
-    #[serde(rename = "tier")]
     durability: Durability,
     segment_entries: u64,
     segment_bytes: u64,

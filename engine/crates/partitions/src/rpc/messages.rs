@@ -41,11 +41,9 @@ pub enum ReplicaRequest {
     /// it, so that a throttle never delays a recovery.
     ThrottledRead { spec: Spec, from: u64, max_bytes: usize },
     /// Stores the attached batches. `spec` carries the recovery's epoch.
-    #[serde(rename = "Copy")]
     WriteBatches { spec: Spec },
     /// Reads records of a sealed segment for a node that has no intact replica.
     Records {
-        #[serde(rename = "topic_id")]
         partition_id: PartitionId,
         limits: Limits,
         /// The sender's applied metadata index. The receiver catches up to it first.
@@ -108,7 +106,6 @@ pub struct Limits {
     pub max_records: u64,
     pub max_bytes: usize,
     pub reply_bytes_max: usize,
-    #[serde(rename = "form")]
     pub format: RecordFormat,
 }
 
@@ -116,7 +113,6 @@ pub struct Limits {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaReport {
-    #[serde(rename = "run_id")]
     pub incarnation_id: u64,
     /// The node is shutting down.
     pub is_stopping: bool,

@@ -251,7 +251,7 @@ impl Node {
 
     /// Returns the number of under-replicated segments, as this node sees it.
     pub fn under_replicated(&self) -> Option<u64> {
-        self.metrics()?["walrus"]["under_replicated"].as_u64()
+        self.metrics()?["walrus"]["under_replicated_segments"].as_u64()
     }
 
     pub fn pid(&self) -> u32 {

@@ -3,26 +3,21 @@
 use walrus_common::golden;
 
 use super::Positions;
-use super::records::{GroupEpochs, LegacyEvent, StoredMember};
-
-#[test]
-fn events() {
-    golden::check_local::<LegacyEvent>(include_str!("level1/events.json"));
-}
+use super::records::{GroupEpochs, StoredMember};
 
 #[test]
 fn positions() {
-    golden::check::<Positions>(include_str!("level1/positions.json"));
+    golden::check::<Positions>(golden::fixture!("positions.json"));
 }
 
 #[test]
 fn consumer_groups() {
-    golden::check::<GroupEpochs>(include_str!("level2/epochs.json"));
-    golden::check::<StoredMember>(concat!(include_str!("level2/members.json"), include_str!("level3/members.json")));
+    golden::check::<GroupEpochs>(golden::fixture!("epochs.json"));
+    golden::check::<StoredMember>(golden::fixture!("members.json"));
 }
 
 /// The members and the settings of share groups are pinned with the requests that carry them.
 #[test]
 fn share_partitions() {
-    golden::check::<super::share::Change>(include_str!("level3/share_partitions.json"));
+    golden::check::<super::share::Change>(golden::fixture!("share_partitions.json"));
 }

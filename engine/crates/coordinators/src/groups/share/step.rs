@@ -83,16 +83,16 @@ pub struct Step {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct PartitionStep {
     /// See [`Step::returned`].
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub sent_end: Offset,
     /// Offsets without a record for the group: markers, aborted and compacted records, and gaps. Ascending.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub skipped: Vec<Range<Offset>>,
     /// Ascending, and without overlaps.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub acks: Vec<Ack>,
     /// `None` if the node has not reached the leader.
     pub bounds: Option<Bounds>,

@@ -10,16 +10,16 @@ use super::record::Record;
 
 #[test]
 fn records() {
-    golden::check::<Record>(concat!(include_str!("level2/records.json"), include_str!("level3/records.json")));
+    golden::check::<Record>(golden::fixture!("records.json"));
     golden::check::<Vec<Range<Offset>>>(r#"[[{"start": 1, "end": 2}]]"#);
 }
 
 #[test]
 fn requests() {
-    golden::check::<Request>(concat!(include_str!("level2/requests.json"), include_str!("level3/requests.json")));
+    golden::check::<Request>(golden::fixture!("requests.json"));
 }
 
 #[test]
 fn responses() {
-    golden::check::<Response>(concat!(include_str!("level2/responses.json"), include_str!("level3/responses.json")));
+    golden::check::<Response>(golden::fixture!("responses.json"));
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::level::{Levels, is_default};
+use walrus_common::level::Levels;
 use walrus_common::types::NodeId;
 
 use super::{Outcome, State};
@@ -24,7 +24,6 @@ pub struct NodeInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
     /// Id of its latest incarnation.
-    #[serde(rename = "run_id")]
     pub incarnation_id: u64,
     /// `host:port` for other nodes.
     pub peer_address: String,
@@ -34,7 +33,6 @@ pub struct NodeInfo {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listeners: BTreeMap<String, String>,
     /// The feature levels that its release supports.
-    #[serde(default, skip_serializing_if = "is_default")]
     pub levels: Levels,
 }
 

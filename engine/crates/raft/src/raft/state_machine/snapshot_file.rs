@@ -42,7 +42,6 @@ pub(super) type StoredSnapshot = (SnapshotMeta, Vec<u8>);
 pub(super) struct Content {
     pub(super) meta: SnapshotHeader,
     /// 32 hex digits.
-    #[serde(default)]
     pub(super) cluster_id: Option<String>,
     pub(super) state: State,
 }
@@ -51,7 +50,6 @@ pub(super) struct Content {
 #[derive(Deserialize)]
 pub(super) struct OnlyMeta {
     pub(super) meta: SnapshotHeader,
-    #[serde(default)]
     pub(super) cluster_id: Option<String>,
     pub(super) state: OnlyLevel,
 }
@@ -59,7 +57,6 @@ pub(super) struct OnlyMeta {
 /// The one field of [`State`] that every release can decode, whichever release wrote it.
 #[derive(Deserialize)]
 pub(super) struct OnlyLevel {
-    #[serde(default)]
     pub(super) level: Level,
 }
 

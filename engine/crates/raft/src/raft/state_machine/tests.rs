@@ -222,7 +222,8 @@ async fn nothing_is_applied_or_saved_beyond_an_unsupported_level() {
 async fn access_is_published_after_a_change_a_restart_and_a_snapshot_from_the_leader() {
     let dir = tempfile::tempdir().expect("temp dir");
     let open = |name| StateMachine::open(&dir.path().join(name), Levels::SUPPORTED).expect("opens");
-    let commands: Vec<Command> = serde_json::from_str(include_str!("golden/level2/commands.json")).expect("is valid");
+    let mut commands: Vec<Command> = walrus_common::golden::fixture!("golden/commands.json").decode();
+    commands.retain(|command| matches!(command, Command::ChangeAccess { .. }));
     let payload = EntryPayload::Normal(Batch { commands, ..Batch::default() });
     let (mut leader, mut follower) = (open("leader"), open("follower"));
     let (mut on_leader, on_follower) = (leader.view.access(), follower.view.access());
