@@ -23,8 +23,7 @@ use tokio::sync::SetOnce;
 
 /// The remedy for a node, a directory or a bucket from before [`Level::FIRST`].
 pub const MOVE_DATA_REMEDY: &str = "Walrus 0.5.0 and earlier cannot be upgraded in place; start a new cluster, and \
-    move the data with `walrus-cli mirror`, or with the old release's `topic backup` and this one's `topic restore` \
-    (see docs/operating.md#upgrades)";
+    move the data with `walrus-cli mirror`, or with `topic backup` and `topic restore` (see docs/operating.md#upgrades)";
 
 /// A feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

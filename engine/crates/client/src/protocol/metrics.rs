@@ -9,7 +9,6 @@ use super::status::{GroupRow, NodeReport};
 
 /// A node's metrics. Its `admin/prometheus/` has a help text for each.
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct BrokerMetrics {
     pub version: String,
     pub feature_level: u64,
@@ -25,7 +24,7 @@ pub struct BrokerMetrics {
     /// The node's certificates that have expired, or whose issuer has: `ca`, `node`, `listener` or `client_ca`.
     pub expired_certificates: Vec<String>,
     /// The nodes with a slow disk or stuck request threads, as far as this one knows.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slow_nodes: Vec<(NodeId, Delays)>,
     /// `None` if the lease does not expire, as in a single-node cluster.
     pub lease_remaining_ms: Option<u64>,
@@ -55,7 +54,7 @@ pub struct BrokerMetrics {
     /// The groups that the node coordinates, without the ages of their lags.
     pub consumers: Vec<GroupRow>,
     /// What each user holds. Empty in open mode.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<UserUsage>,
     pub records_in: u64,
     pub bytes_in: u64,
@@ -88,7 +87,6 @@ impl BrokerMetrics {
 /// One node's part in tiered storage. The sizes and the age cover the partitions that it leads, and the counters the
 /// time since it started.
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct TieringMetrics {
     /// Why the node neither offloads nor evicts, with the remedy.
     pub problem: Option<String>,
@@ -119,7 +117,6 @@ pub struct UserUsage {
 
 /// How even the cluster is, and what this node has done about it.
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct BalanceMetrics {
     pub handovers: u64,
     /// Number of times that this node, as the Raft leader, found no open segment to move. `None` in older releases.

@@ -12,7 +12,6 @@ use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::Entry;
 use walrus_common::types::{Offset, PartitionId};
 use walrus_context::budget::{Ledger, may_grow};
-use walrus_raft::Metadata;
 
 use super::consumer::{ConsumerGroup, Shared};
 use super::group::Group;

@@ -128,7 +128,7 @@ mod tests {
 
     use super::*;
     use crate::state::tests::{create, register, run};
-    use crate::state::{Command, ConfigChange};
+    use crate::state::{Command, ConfigChange, TopicConfig, TopicInfo};
 
     fn values(pairs: &[(&str, &str)]) -> SettingValues {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()

@@ -117,7 +117,6 @@ impl State {
                 possible_loss: true,
                 holders: Some(vec![replica.clone()]),
                 next: next.clone(),
-                max_time_ms: Some(i64::MAX),
                 ..Closing::new(SegmentAt { uid, epoch: last.epoch }, count, bytes)
             };
             assert!(self.seal_and_open(&closing, at_ms), "the closing names the last segment at its epoch");
@@ -176,7 +175,6 @@ mod tests {
 
     use super::*;
     use crate::state::fixtures;
-    use crate::state::fixtures::cluster_in_racks;
 
     #[test]
     fn missing_records_become_gaps_and_nothing_on_the_disk_is_assigned_again() {
@@ -198,7 +196,7 @@ mod tests {
         let held = Holdings { files: files.map(|(uid, count)| (uid, (count, 100))).into(), fenced: [uid(7)].into() };
         assert_eq!([uid(5), uid(6), unknown].map(|uid| state.is_older_than(uid)), [false, true, true]);
 
-        let info = cluster_in_racks(&[""]).nodes[&NodeId(1)].clone();
+        let info = fixtures::cluster_in_racks(&[""]).nodes[&NodeId(1)].clone();
         let remains = state.keep_only(NodeId(2), NodeInfo { disk_id: "d".into(), incarnation_id: 1, ..info }, &held, 0);
 
         let partition = state.named("t");

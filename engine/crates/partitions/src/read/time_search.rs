@@ -15,13 +15,12 @@ use std::collections::BinaryHeap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::exec;
 use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_context::error::BrokerError;
 use walrus_context::memory::decompression::DecoderPermit;
-use walrus_metadata::state::{Offloaded, Phase, seal_times};
+use walrus_metadata::state::{Offloaded, Phase};
 
 use super::peer::{Needs, summary_anywhere};
 use super::{ReadRequest, Records, bucket};

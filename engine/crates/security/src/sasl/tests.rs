@@ -1,5 +1,4 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
-use walrus_common::level::Level;
 
 use super::*;
 use crate::PasswordCache;

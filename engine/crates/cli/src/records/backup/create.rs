@@ -189,8 +189,7 @@ fn describe(
         )));
     }
     let State { settings: config } = serde_json::from_str(session.client()?.state(name)?).map_err(|error| {
-        let remedy = "use the walrus-cli of the cluster's release";
-        Failure::Refused(format!("failed to read the settings of `{name}`: {error}; {remedy}"))
+        Failure::Refused(format!("failed to read the settings of `{name}`: {error}; upgrade walrus-cli"))
     })?;
     // Such a topic lacks records and groups, and a restore of its backup would look complete.
     if config.is_mirror() {

@@ -10,7 +10,6 @@ use super::{Condition, NodeReport};
 
 /// The cluster as one node sees it. This is the reply to `CLUSTER status`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct ClusterReport {
     /// The node that has collected the report.
     pub node_id: NodeId,
@@ -25,10 +24,10 @@ pub struct ClusterReport {
     /// The members, by id.
     pub nodes: Vec<Member>,
     /// The nodes with a slow disk or stuck request threads. This is current even if the report is stale.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slow_nodes: Vec<(NodeId, Delays)>,
     /// The failing links of the excluded nodes, each with the excluded end first.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing_links: Vec<(NodeId, NodeId)>,
     /// `None` in the reply of 0.3.0.
     pub partitions: Option<ImpairedPartitions>,
@@ -57,7 +56,6 @@ impl ClusterReport {
 
 /// A member of the cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Member {
     /// The node's id.
     pub node_id: NodeId,

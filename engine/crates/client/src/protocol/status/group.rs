@@ -31,7 +31,6 @@ impl GroupKind {
 
 /// The lag of one group in one topic.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct GroupRow {
     /// The name of the group.
     pub group: String,
@@ -45,13 +44,13 @@ pub struct GroupRow {
     /// Number of records that the group has not read, or that a share group has not finished.
     pub lag: u64,
     /// The lag may be too low, because the leader of a partition has not told its end.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub partial: bool,
     /// The age of the oldest of those records, by its timestamp. 0 without a lag, and `None` if it is not known.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
     /// The same by partition index, for the partitions with a lag whose age is known.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub partition_lag_ms: BTreeMap<u32, u64>,
 }
 

@@ -34,7 +34,6 @@ impl Condition {
 
 /// One row of the reply to `TOPICS`. The console derives its rows from it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
 #[expect(clippy::struct_excessive_bools, reason = "the fields are independent facts")]
 pub struct PartitionRow {
     /// The name of the partition: `orders` for the first one, then `orders/1`.
@@ -67,13 +66,13 @@ pub struct PartitionRow {
     /// The gaps that losses have left.
     pub possible_loss: Vec<Loss>,
     /// An operator has accepted those losses, or has deleted the offsets up to their end.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub loss_accepted: bool,
     /// The other offsets that have no record.
-    #[serde(skip_serializing_if = "Holes::is_empty")]
+    #[serde(default, skip_serializing_if = "Holes::is_empty")]
     pub holes: Holes,
     /// Size of the partition's segments in the bucket.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub remote_bytes: u64,
     /// The offsets of the groups of `GET`.
     pub cursors: BTreeMap<String, Offset>,
@@ -107,9 +106,13 @@ mod tests {
 
     #[test]
     fn gaps_holes_and_deleted_records_do_not_count() {
-        let row = r#"{"topic": "t", "first_offset": 10, "next_offset": 1105, "holes": [[1003, 1103, 0]],
-            "possible_loss": [{"from": 20, "next": 1000, "exact": false}]}"#;
-        let row: PartitionRow = serde_json::from_str(row).expect("a valid row");
+        let row = PartitionRow {
+            first_offset: Offset(10),
+            next_offset: Offset(1105),
+            holes: serde_json::from_str("[[1003, 1103, 0]]").expect("valid holes"),
+            possible_loss: vec![Loss { from: Offset(20), next: Offset(1000), exact: false }],
+            ..PartitionRow::default()
+        };
         assert_eq!([0, 15, 500, 1002, 2000].map(|offset| row.records_from(Offset(offset))), [15, 10, 5, 3, 0]);
     }
 

@@ -16,7 +16,6 @@ use walrus_context::jobs::Outcome;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{
     Attempt, Command, CompactionStep, EvictedBatch, Loss, PartitionInfo, Phase, SegmentInfo, State, TopicConfig,
-    seal_times,
 };
 use walrus_partitions::bucket_cache::Listing;
 use walrus_partitions::compaction::Claim;
