@@ -150,7 +150,7 @@ async fn a_node_is_half_broken_only_if_it_runs_and_a_report_expires() {
 
 #[test]
 fn a_new_node_that_cannot_reach_a_voter_is_excluded_and_both_ends_are_named() {
-    let mut scene = Scene::new();
+    let scene = Scene::new();
     scene.probe(&[]);
     scene.report(4, &[3]);
     assert_eq!(scene.excluded(), [4]);

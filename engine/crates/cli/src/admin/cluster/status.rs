@@ -43,7 +43,8 @@ struct Status {
 
 #[derive(Debug, Serialize)]
 struct Node {
-    node_id: NodeId,
+    #[serde(rename = "node_id")]
+    id: NodeId,
     address: Option<String>,
     rack: Option<String>,
     state: &'static str,
@@ -80,7 +81,7 @@ impl Status {
         let mut nodes = if report.stale { Vec::new() } else { ask_nodes(session, &mut report.nodes, &own)? };
         let details = problems(&report);
         for node in &mut nodes {
-            let mut own = details.iter().filter(|problem| problem.node_id == Some(node.node_id));
+            let mut own = details.iter().filter(|problem| problem.node_id == Some(node.id));
             node.state = own.find_map(|problem| problem.kind.node_state()).unwrap_or(node.state);
         }
         let texts = |are_notes: bool| {
@@ -140,9 +141,9 @@ impl Status {
         let mut table =
             Table::new(&[">NODE", "ADDRESS", "RACK", "STATE", ">LEADERS", ">STORED", ">FREE", "VERSION", "LEVELS", ""]);
         for node in &self.nodes {
-            let role = if self.voters.contains(&node.node_id) { "voter" } else { "" };
+            let role = if self.voters.contains(&node.id) { "voter" } else { "" };
             table.row(&[
-                node.node_id.to_string(),
+                node.id.to_string(),
                 or_dash(node.address.as_ref()),
                 or_dash(node.rack.as_ref()),
                 node.state.into(),
@@ -151,7 +152,7 @@ impl Status {
                 or_dash(node.free_bytes.map(show_size)),
                 or_dash(node.version.as_ref()),
                 format!("{}-{}", node.min_level, node.max_level),
-                if self.raft_leader == Some(node.node_id) { "voter, Raft leader" } else { role }.into(),
+                if self.raft_leader == Some(node.id) { "voter, Raft leader" } else { role }.into(),
             ]);
         }
         table
@@ -193,7 +194,7 @@ fn ask_nodes(session: &Session, members: &mut [Member], own: &NodeStatus) -> Res
         let metrics = all.get(&id).map(|status| &status.broker);
         let share = own.broker.balance.nodes.iter().find(|share| share.node == id);
         Node {
-            node_id: id,
+            id,
             address: endpoints.get(&id).map(|endpoint| endpoint.address.clone()),
             rack: share.and_then(|share| share.rack.clone()),
             state: if member.leaving { "leaving" } else { "ready" },

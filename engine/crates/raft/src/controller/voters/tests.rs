@@ -27,7 +27,7 @@ struct Scene {
 
 impl Scene {
     fn new(racks: &[&str], voters: &[RaftId]) -> Self {
-        let mut state = cluster_in_racks(racks);
+        let state = cluster_in_racks(racks);
         Scene {
             members: addresses(&state),
             state,
