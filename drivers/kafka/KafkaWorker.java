@@ -137,12 +137,12 @@ public final class KafkaWorker {
         event.put("duration_s", (last - clock.startNs) / 1e9);
         event.put("records", loops.stream().mapToLong(loop -> loop.ackedRecords).sum());
         event.put("bytes", loops.stream().mapToLong(loop -> loop.ackedBytes).sum());
-        event.put("refused", loops.stream().mapToLong(loop -> loop.refused).sum());
-        ArrayNode claims = event.putArray("claims");
+        event.put("rejected", loops.stream().mapToLong(loop -> loop.refused).sum());
+        ArrayNode ackedSets = event.putArray("acked_sets");
         Histogram latencies = newHistogram();
         Histogram lateness = newHistogram();
         for (ProducerLoop loop : loops) {
-            claims.add(loop.claim());
+            ackedSets.add(loop.ackedSet());
             latencies.add(loop.latencies);
             lateness.add(loop.lateness);
         }
@@ -542,7 +542,7 @@ public final class KafkaWorker {
         }
 
         /** Returns what the harness must verify: the number of records sent, and the acknowledged ranges. */
-        ObjectNode claim() {
+        ObjectNode ackedSet() {
             ObjectNode claim = JSON.createObjectNode().put("producer", id).put("sent", nextSequence);
             ArrayNode ranges = claim.putArray("acked");
             for (int start = acked.nextSetBit(0); start >= 0;) {

@@ -28,6 +28,7 @@ pub mod rocksdb;
 mod sequence_ranges;
 mod server_process;
 mod settings;
+mod setup;
 #[cfg(target_os = "linux")]
 pub mod slow_fsync;
 #[cfg(feature = "upstream")]
@@ -40,17 +41,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::setup::{Assignor, Codec, KEY_BYTES, Polls, Queue, Setup, Usage};
+
 /// The variant word with which the harness starts a server that it suspends between runs. The server must not mistake
 /// that for a failure.
 pub const SUSPENDABLE: &str = "suspendable";
 
 /// Where a system runs, relative to its client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Deployment {
     /// In the client's process.
     Embedded,
     /// In a separate process, reached through a socket.
+    #[default]
     Networked,
 }
 
@@ -66,155 +70,53 @@ pub enum Durability {
     Synced,
 }
 
-/// The parameters of one run. Sent to the worker as JSON.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Setup {
-    /// Empty directory for the system's data; the harness removes it afterwards.
-    pub data_dir: PathBuf,
-    /// Names of the topics.
-    pub topics: Vec<String>,
-    #[serde(rename = "tier")]
-    pub durability: Durability,
-    /// How many producers will run; ids are 0..producers.
-    pub producers: u32,
-    /// Limits each producer to one record in flight, instead of `in_flight_bytes`.
-    pub one_in_flight: bool,
-    /// Maximum unacknowledged payload bytes per producer. The harness enforces it; drivers may size buffers from it.
-    pub in_flight_bytes: u64,
-    /// Words of the row's variant (`put`, `append`, `vanilla`, `tuned`, `batch`, `idempotent` …).
-    pub variant: Vec<String>,
-    /// Settings of the run (a table of `drivers/systems/<name>/system.toml`), by the system's own names.
-    pub settings: toml::Table,
-    pub tools: Tools,
-    /// `host:port` of the server once it is running; a comma-separated list for a cluster.
-    pub endpoint: Option<String>,
-    /// Number of server processes. In a cluster each topic has one replica per node (at most three), and an
-    /// acknowledgement needs a majority of them.
-    #[serde(default = "one")]
-    pub nodes: u32,
-    /// Partitions per topic. Where the traits take a `topic` index, it counts the partitions of all topics in order.
-    #[serde(default = "one")]
-    pub partitions: u32,
-    /// Bytes that each partition must keep. Older segments are deleted.
-    #[serde(default)]
-    pub retention_bytes: Option<u64>,
-    /// Size at which a segment rolls over.
-    #[serde(default)]
-    pub segment_bytes: Option<u64>,
-    /// If set, clients use TLS and log in, with the certificates and the password in this directory. The first broker
-    /// that starts creates it. Only `kafka` and `walrus-kafka` support this.
-    #[serde(default)]
-    pub security_dir: Option<PathBuf>,
-    /// Whether the broker has tiered storage, in [`Setup::bucket_dir`]. Only single nodes of `kafka` and `walrus-kafka`
-    /// support this.
-    #[serde(default)]
-    pub has_bucket: bool,
-    /// Whether every fsync of the broker is delayed. Only the brokers of Walrus and Kafka support this.
-    #[serde(default)]
-    pub has_slow_fsync: bool,
-    #[serde(default)]
-    pub usage: Usage,
+/// A pseudo-system that bounds the results. It stores nothing that can be read back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Ceiling {
+    /// Only writes the bytes.
+    Hardware,
+    /// Discards them, which leaves the cost of the load generator.
+    Generator,
 }
 
-/// The feature of the Kafka protocol that a run measures. `Queue` needs the light client, and the others except
-/// `Plain` need librdkafka.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The client that drives a system, in the order in which the report shows them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Usage {
+pub enum Client {
+    /// A client for the system's own protocol, which no other system shares.
     #[default]
-    Plain,
-    /// Producers write in transactions. Each uses this many transactional ids in turn.
-    Transactions { ids: u32 },
-    /// Records start with a key of [`KEY_BYTES`], and the topics are compacted after the load. The first `records`
-    /// records overwrite each other's keys. With `has_zstd`, the producer compresses them.
-    Compaction { records: u64, has_zstd: bool },
-    /// Producers compress their batches with this codec.
-    Compressed(Codec),
-    /// Records are so rare in each partition of a keyed topic that producers neither linger nor compress.
-    Sparse,
-    /// Each producer commits an offset after each acknowledgement, and waits for the response.
-    OffsetCommits,
-    /// The workers of a share group drain the only topic.
-    Queue(Queue),
+    Own,
+    /// The benchmark's minimal Kafka client.
+    Light,
+    Librdkafka,
+    Java,
+    /// The system is a library in the load generator's process.
+    Embedded,
 }
 
-/// The load on a share group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Queue {
-    pub workers: u32,
-    /// The records that a worker asks for at a time.
-    pub poll_records: u32,
-    /// The records in the backlog.
-    pub records: u64,
+impl Client {
+    /// Returns the Kafka client that a row with these variant words uses.
+    fn of_kafka(variant: &[String]) -> Client {
+        if variant.iter().any(|word| word == "light") { Client::Light } else { Client::Librdkafka }
+    }
 }
 
-/// How much a [`QueueWorker`] asks for at a time.
+/// What a producer promises, besides that acknowledged records are stored unaltered. Verification fails a run that
+/// breaks a promise, and only counts the same finding in other runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Polls {
-    /// What the setup's [`Queue`] and settings say.
-    Measured,
-    /// Enough to take the rest of a backlog quickly.
-    Large,
+pub struct Guarantees {
+    /// A partition stores the producer's records in the order in which they were sent, also after a retry.
+    pub is_ordered: bool,
+    /// No record is stored twice.
+    pub is_idempotent: bool,
+    /// Consumers see only the records of committed transactions.
+    pub is_transactional: bool,
 }
 
-/// A compression codec of the Kafka protocol, with its number in the attributes of a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Codec {
-    Gzip = 1,
-    Snappy = 2,
-    Lz4 = 3,
-    Zstd = 4,
-}
-
-impl Codec {
-    pub const ALL: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
-
-    /// Returns the value of `compression.type`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Codec::Gzip => "gzip",
-            Codec::Snappy => "snappy",
-            Codec::Lz4 => "lz4",
-            Codec::Zstd => "zstd",
-        }
-    }
-}
-
-/// In a keyed setup, drivers send this many leading bytes of a record as its key, and rejoin key and value when they
-/// read. The record's checksum therefore covers both.
-pub const KEY_BYTES: usize = 16;
-
-fn one() -> u32 {
-    1
-}
-
-impl Setup {
-    /// Returns the replication factor.
-    pub fn replicas(&self) -> u32 {
-        self.nodes.min(3)
-    }
-
-    /// Returns the directory that stands in for a bucket, if the broker has tiered storage. It is within `data_dir`, so
-    /// that it is on the same device, and is measured and removed with the broker's other files.
-    pub fn bucket_dir(&self) -> Option<PathBuf> {
-        self.has_bucket.then(|| self.data_dir.join("bucket"))
-    }
-
-    /// Returns true if records have keys, which spread every producer's records over all partitions. Such a setup needs
-    /// the Kafka protocol. In a [`Usage::Plain`] run its producers are idempotent and compress with lz4.
-    pub fn is_keyed(&self) -> bool {
-        self.partitions > 1
-    }
-
-    /// Returns a unique name for each partition of each topic.
-    pub fn partition_names(&self) -> Vec<String> {
-        if !self.is_keyed() {
-            return self.topics.clone();
-        }
-        self.topics.iter().flat_map(|topic| (0..self.partitions).map(move |index| format!("{topic}/{index}"))).collect()
-    }
+impl Guarantees {
+    pub const ORDERED: Guarantees = Guarantees { is_ordered: true, is_idempotent: false, is_transactional: false };
+    pub const IDEMPOTENT: Guarantees = Guarantees { is_idempotent: true, ..Guarantees::ORDERED };
 }
 
 /// The programs that drivers start, and the clusters that are already running.
@@ -223,17 +125,14 @@ pub struct Tools {
     /// The `walrus` release binary.
     pub walrus_bin: Option<PathBuf>,
     /// Another build of it, to compare with.
-    #[serde(default)]
     pub baseline_bin: Option<PathBuf>,
     /// Directory with Kafka's jars (`mvn dependency:copy-dependencies`).
     pub kafka_libs: Option<PathBuf>,
     /// The harness itself, for helper processes such as the raw server.
     pub harness_bin: Option<PathBuf>,
     /// Directory of the system folders. Systems that it lacks use their built-in folder.
-    #[serde(default)]
     pub systems_dir: Option<PathBuf>,
     /// If there are any, they take the place of all other systems.
-    #[serde(default)]
     pub clusters: Vec<remote::RemoteCluster>,
 }
 
@@ -284,6 +183,22 @@ pub trait System: Send + Sync {
     /// Returns the short name used in the CSV (`walrus`, `kafka`, `rocksdb`, …).
     fn name(&self) -> &str;
     fn deployment(&self) -> Deployment;
+    /// Returns the kind of ceiling that this is, or `None` for a system under test.
+    fn ceiling(&self) -> Option<Ceiling> {
+        None
+    }
+    /// Returns the client of a row with these variant words.
+    fn client(&self, _variant: &[String]) -> Client {
+        if self.deployment() == Deployment::Embedded { Client::Embedded } else { Client::Own }
+    }
+    /// Returns what the producers of this setup promise. A driver whose client can reorder records must override this.
+    fn guarantees(&self, _setup: &Setup) -> Result<Guarantees, DriverError> {
+        Ok(Guarantees::ORDERED)
+    }
+    /// Returns the name of the system whose server this one uses.
+    fn server_name(&self) -> &str {
+        self.name()
+    }
     /// Returns the version that actually runs, for `env.json`.
     fn version(&self, tools: &Tools) -> String;
     /// Checks that the system can run on this machine. The error names a remedy.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{Ack, Consumer, Deployment, DriverError, Producer, Server, Session, Setup, System, Tools};
+use crate::{Ack, Ceiling, Consumer, Deployment, DriverError, Producer, Server, Session, Setup, System, Tools};
 
 /// Acknowledges every record at once and keeps none.
 #[derive(Debug, Default)]
@@ -15,6 +15,10 @@ impl System for Null {
 
     fn deployment(&self) -> Deployment {
         Deployment::Embedded
+    }
+
+    fn ceiling(&self) -> Option<Ceiling> {
+        Some(Ceiling::Generator)
     }
 
     fn version(&self, _tools: &Tools) -> String {

@@ -23,6 +23,11 @@ pub fn find(tools: &Tools, name: &str, deployment: Deployment) -> Option<Box<dyn
     systems(tools).into_iter().find(|system| system.name() == name && system.deployment() == deployment)
 }
 
+/// Returns the Rust driver with this name, without reading any folder. For `raw`, it is the embedded one.
+pub fn driver(name: &str) -> Option<Box<dyn System>> {
+    drivers().into_iter().find(|system| system.name() == name)
+}
+
 /// Returns the systems that have a Rust driver.
 fn drivers() -> Vec<Box<dyn System>> {
     let mut drivers: Vec<Box<dyn System>> = vec![

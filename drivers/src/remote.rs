@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::Protocol;
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
+use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup, System, Tools};
 
 /// Brokers reject batches of more than 1 MiB by default.
 const BATCH_BYTES_MAX: i64 = 1_000_000;
@@ -39,6 +39,14 @@ impl System for RemoteCluster {
 
     fn deployment(&self) -> Deployment {
         Deployment::Networked
+    }
+
+    fn client(&self, variant: &[String]) -> Client {
+        Client::of_kafka(variant)
+    }
+
+    fn guarantees(&self, setup: &Setup) -> Result<Guarantees, DriverError> {
+        Protocol::Kafka.guarantees(setup)
     }
 
     fn version(&self, _tools: &Tools) -> String {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use walrus_drivers::kafka::{Kafka, KafkaJava};
-use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System, Tools, Usage};
+use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System, Tools};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -16,22 +16,11 @@ fn setup(data_dir: &Path) -> Setup {
     Setup {
         data_dir: data_dir.to_owned(),
         topics: vec!["a".into(), "b".into()],
-        durability: Durability::PageCache,
         producers: 2,
-        one_in_flight: false,
         in_flight_bytes: 1 << 20,
         variant: vec!["tuned".into()],
         settings: "heap_mb = 256\nclient_warmup_s = 0.2".parse().unwrap(),
-        tools: Tools::default(),
-        endpoint: None,
-        nodes: 1,
-        partitions: 1,
-        retention_bytes: None,
-        segment_bytes: None,
-        security_dir: None,
-        has_bucket: false,
-        has_slow_fsync: false,
-        usage: Usage::Plain,
+        ..Setup::default()
     }
 }
 
@@ -83,6 +72,7 @@ fn a_cluster_of_three_survives_the_loss_of_a_leader() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = setup(dir.path());
     setup.nodes = 3;
+    setup.replicas = 3;
     let mut server = start(&mut setup);
     assert_eq!(server.pids().len(), 3);
     let session = Kafka.open(&setup).unwrap();

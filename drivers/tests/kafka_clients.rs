@@ -17,7 +17,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use walrus_client::Client;
 use walrus_drivers::kafka::{WalrusKafka, default_libs_dir};
 use walrus_drivers::walrus::Walrus;
-use walrus_drivers::{Codec, Server, System, Usage};
+use walrus_drivers::{Codec, Server, System};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 const RECORDS: u32 = 1_000;
@@ -77,7 +77,9 @@ fn librdkafka_writes_and_reads_every_codec_and_its_batches_have_no_other() {
         let mut setup = common::setup(dir.path(), &["tuned"]);
         setup.topics = vec![written.map_or("none", Codec::name).to_owned()];
         setup.endpoint = Some(server.endpoint().to_owned());
-        setup.usage = written.map_or(Usage::Plain, Usage::Compressed);
+        setup.codec = written;
+        // A retry would otherwise reorder the records.
+        setup.settings.insert("producer.max.in.flight.requests.per.connection".into(), 1.into());
         let session = WalrusKafka.open(&setup).unwrap();
         common::produce_all(&*session, &setup);
         common::read_back(&*session, &setup);

@@ -18,6 +18,7 @@ fn start(dir: &Path, nodes: u32, flags: &str) -> Option<(Setup, Box<dyn Server>)
     let mut setup = common::setup(dir, &["light"]);
     setup.tools.walrus_bin = Some(common::walrus_bin()?);
     setup.nodes = nodes;
+    setup.replicas = nodes;
     setup.settings = format!("server = {{ {flags} }}\nproducer.batch.size = 4000").parse().unwrap();
     let server = WalrusKafka.start(&setup).unwrap().unwrap();
     setup.endpoint = Some(server.endpoint().to_owned());

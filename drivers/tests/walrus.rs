@@ -36,6 +36,7 @@ fn a_cluster_keeps_what_a_majority_has() {
             return;
         }
         setup.nodes = 3;
+        setup.replicas = 3;
         let mut server = common::networked_round_trip(&Walrus, &mut setup);
         assert_eq!(server.pids().len(), 3);
         server.kill_leader_of(&setup.topics[0]).unwrap();

@@ -85,7 +85,7 @@ fn resuming_a_run_repeats_nothing() {
     assert!(harness(dir.path(), "writes-burst", &["--rounds", "2"]).status().unwrap().success());
     let after = read(&summary);
     assert!(after.starts_with(&before), "existing rows must be unchanged");
-    assert_eq!(column(&after, "repeat"), ["1", "1", "1", "2", "2", "2"]);
+    assert_eq!(column(&after, "round"), ["1", "1", "1", "2", "2", "2"]);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn three_nodes(system: &str, workload: &str) -> String {
     summary
         .lines()
         .enumerate()
-        .filter(|(line, row)| *line == 0 || row.contains(&format!(",{system},")))
+        .filter(|(line, row)| *line == 0 || row.split(',').nth(2) == Some(system))
         .fold(String::new(), |rows, (_, row)| rows + row + "\n")
 }
 
@@ -169,29 +169,30 @@ fn retention_deletes_records_and_the_rest_is_verified() {
         let dir = scratch();
         let succeeded = harness_of(system, dir.path(), workload, &[]).status().unwrap().success();
         let summary = read(&dir.path().join("results/one/summary.csv"));
-        let row = summary.lines().find(|row| row.contains(system)).unwrap();
-        assert!(succeeded && row.contains("ramp_s=") && row.contains("expired="), "{summary}");
+        let index = column(&summary, "system").iter().position(|name| *name == system).unwrap();
+        assert!(succeeded && !column(&summary, "ramp_s")[index].is_empty(), "{summary}");
+        assert!(numbers(&summary, "expired_records")[index] > 0.0, "{summary}");
     }
 }
 
 #[test]
 fn transactions_are_measured_and_verified() {
-    assert!(flag_values(&verified_rows("transactions", 2), "commits_per_s").iter().all(|per_s| *per_s > 0.0));
+    assert!(numbers(&verified_rows("transactions", 2), "commits_per_s").iter().all(|per_s| *per_s > 0.0));
 }
 
 #[test]
 fn compaction_is_measured_and_verified_with_and_without_zstd() {
     let summary = verified_rows("compaction", 2);
-    assert!(flag_values(&summary, "mb_per_cpu_s").iter().all(|per_s| *per_s > 0.0));
-    let before = flag_values(&summary, "size_before_mb");
-    let after = flag_values(&summary, "size_after_mb");
+    assert!(numbers(&summary, "mb_per_cpu_s").iter().all(|per_s| *per_s > 0.0));
+    let before = numbers(&summary, "size_before_mb");
+    let after = numbers(&summary, "size_after_mb");
     assert!((2.0..4.0).contains(&(before[0] / before[1])), "zstd shrinks the values as it does JSON: {summary}");
     assert!((0..2).all(|row| (0.1..0.4).contains(&(after[row] / before[row]))), "{summary}");
 }
 
 #[test]
 fn every_queue_is_measured_and_verified() {
-    assert!(flag_values(&verified_rows("queue", 4), "records_per_cpu_s").iter().all(|per_s| *per_s > 0.0));
+    assert!(numbers(&verified_rows("queue", 4), "records_per_cpu_s").iter().all(|per_s| *per_s > 0.0));
 }
 
 #[test]
@@ -202,7 +203,7 @@ fn a_slow_fsync_delays_transactions_and_offset_commits_are_verified_with_it() {
         return writeln!(std::io::stderr(), "SKIPPED: failed to delay fsyncs: {error}").unwrap();
     }
     let summary = verified_rows("transactions-slow-fsync", 2);
-    assert!(flag_values(&summary, "fsync_delay_ms").iter().all(|ms| *ms >= 4.0), "{summary}");
+    assert!(numbers(&summary, "fsync_delay_ms").iter().all(|ms| *ms >= 4.0), "{summary}");
     assert!(column(&summary, "p50_us").iter().all(|us| us.parse::<f64>().unwrap() >= 4000.0), "{summary}");
     verified_rows("offsets-slow-fsync", 1);
 }
@@ -210,16 +211,13 @@ fn a_slow_fsync_delays_transactions_and_offset_commits_are_verified_with_it() {
 #[test]
 fn a_backlog_of_small_batches_is_read_from_the_disk() {
     let summary = verified_rows("read-backlog", 2);
-    assert!(["batch_bytes=16384", "batch_bytes=4096"].iter().all(|flag| summary.contains(flag)), "{summary}");
-    assert!(flag_values(&summary, "cached_pct").iter().all(|pct| *pct <= 5.0), "{summary}");
+    assert_eq!(column(&summary, "batch_bytes"), ["16384", "4096"]);
+    assert!(numbers(&summary, "cached_pct").iter().all(|pct| *pct <= 5.0), "{summary}");
 }
 
 #[test]
 fn every_codec_is_measured_and_verified() {
-    let summary = verified_rows("codecs", 4);
-    for (run_id, codec) in column(&summary, "run_id").iter().zip(["gzip", "snappy", "lz4", "zstd"]) {
-        assert!(run_id.contains(codec), "{summary}");
-    }
+    assert_eq!(column(&verified_rows("codecs", 4), "codec"), ["gzip", "snappy", "lz4", "zstd"]);
 }
 
 #[test]
@@ -227,7 +225,7 @@ fn quiet_partitions_are_measured_without_the_first_record_of_each() {
     let summary = verified_rows("quiet-partitions", 1);
     let number = |name| column(&summary, name)[0].parse::<f64>().unwrap();
     assert!(number("p50_us") > 0.0 && number("cpu_s_per_million_server") > 0.0, "{summary}");
-    assert!(number("records_per_s") < 1.1 * number("offered_per_s"), "{summary}");
+    assert!(number("records_per_s") < 1.1 * number("rate_per_s"), "{summary}");
 }
 
 /// Runs a workload of so many cases on Walrus with librdkafka, and returns `summary.csv`.
@@ -240,20 +238,15 @@ fn verified_rows(workload: &str, cases: usize) -> String {
     summary
 }
 
-/// Returns the value of a flag in every row.
-fn flag_values(summary: &str, name: &str) -> Vec<f64> {
-    let value =
-        |flags: &str| flags.split(' ').find_map(|flag| flag.strip_prefix(name)?.strip_prefix('=')?.parse().ok());
-    column(summary, "marks").into_iter().map(|flags| value(flags).unwrap()).collect()
+fn numbers(summary: &str, name: &str) -> Vec<f64> {
+    column(summary, name).into_iter().map(|value| value.parse().unwrap()).collect()
 }
 
 #[test]
 fn a_failover_reports_its_pause() {
     let rows = three_nodes("walrus-kafka", "failover");
     assert_three_replicas_verified(&rows);
-    let flags = column(&rows, "marks");
-    let gap = flags[0].split(' ').find_map(|flag| flag.strip_prefix("gap_ms="));
-    assert!(gap.is_some_and(|gap_ms| gap_ms.parse::<u64>().unwrap() > 0), "{rows}");
+    assert!(numbers(&rows, "gap_ms")[0] > 0.0, "{rows}");
 }
 
 #[test]
@@ -265,7 +258,7 @@ fn a_baseline_runs_beside_this_build_and_one_pair_is_inconclusive() {
     let script = format!("#!/bin/sh\necho \"$*\" >> {}\nexec {} \"$@\"\n", log.display(), walrus().display());
     std::fs::write(&baseline, script).unwrap();
     std::fs::set_permissions(&baseline, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let more = ["--repeats", "1", "--baseline", baseline.to_str().unwrap()];
+    let more = ["--rounds", "1", "--baseline", baseline.to_str().unwrap()];
     let output = harness_of("walrus", dir.path(), "writes-burst", &more).stdout(Stdio::piped()).output().unwrap();
     let summary = read(&dir.path().join("results/one/summary.csv"));
     let systems = column(&summary, "system");
@@ -298,8 +291,8 @@ fn a_system_is_compared_with_itself_in_verified_rounds_and_the_terminal_shows_no
     let summary = read(&dir.path().join("one/summary.csv"));
     assert_eq!(column(&summary, "verified"), ["true"; 12]);
     assert_eq!(summary.matches("killed").count(), 2, "{summary}");
-    let firsts = column(&summary, "variant").into_iter().step_by(2);
-    assert_eq!(firsts.filter(|variant| *variant == "light-tuned-control").count(), 3, "{summary}");
+    let firsts = column(&summary, "twin").into_iter().step_by(2);
+    assert_eq!(firsts.filter(|twin| *twin == "control").count(), 3, "{summary}");
 }
 
 #[test]

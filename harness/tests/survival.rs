@@ -40,7 +40,7 @@ fn synced_records_survive_and_ignored_flushes_are_detected() {
         let (setting, event) = (row["setting"].as_str(), row["event"].as_str());
         assert_eq!((row["error"].as_str(), row["starts"].as_str()), ("", "true"), "{row:?}");
         let number = |name: &str| row[name].parse::<u64>().unwrap();
-        let must_lose = event == "lying-disk" || (setting == "shipped" && row["nodes"] == row["nodes_cut"]);
+        let must_lose = event == "lying-disk" || (setting == "defaults" && row["nodes"] == row["nodes_cut"]);
         assert_eq!(number("lost") > 0, must_lose, "{row:?}");
         let lost_s: f64 = row["lost_s"].parse().unwrap();
         let lost_everything = number("lost") == number("records_acked");

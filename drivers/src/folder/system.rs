@@ -5,8 +5,9 @@ use std::process::Command;
 
 use super::launch::{Placeholders, launch, program};
 use super::{Folder, invalid, table};
+use crate::protocol::Protocol;
 use crate::server_process::ServerProcess;
-use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
+use crate::{Client, Deployment, DriverError, Durability, Guarantees, Server, Session, Setup, System, Tools};
 
 /// Setting that goes to the server instead of the client.
 const SERVER: &str = "server";
@@ -35,6 +36,10 @@ impl FolderSystem {
         self.folder.as_ref().map_err(|error| DriverError::System(error.clone()))
     }
 
+    fn protocol(&self) -> Result<Protocol, DriverError> {
+        self.folder()?.protocol.ok_or_else(|| DriverError::System(format!("{} has no protocol", self.name)))
+    }
+
     /// Fails if the system does not support the setup's durability or node count.
     fn check_supported(&self, setup: &Setup) -> Result<(), DriverError> {
         let unsupported = if !self.offers(setup.durability) {
@@ -57,6 +62,17 @@ impl System for FolderSystem {
 
     fn deployment(&self) -> Deployment {
         Deployment::Networked
+    }
+
+    fn client(&self, variant: &[String]) -> Client {
+        match self.protocol() {
+            Ok(Protocol::Kafka) => Client::of_kafka(variant),
+            _ => Client::Own,
+        }
+    }
+
+    fn guarantees(&self, setup: &Setup) -> Result<Guarantees, DriverError> {
+        self.protocol()?.guarantees(&of_client(setup))
     }
 
     /// Returns the output of `version_command`, falling back to the folder's `version`.
@@ -101,11 +117,13 @@ impl System for FolderSystem {
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
-        let mut setup = setup.clone();
-        setup.settings.remove(SERVER);
-        match self.folder()?.protocol {
-            Some(protocol) => protocol.open(&setup),
-            None => Err(DriverError::System(format!("{} has no protocol", self.name))),
-        }
+        self.protocol()?.open(&of_client(setup))
     }
+}
+
+/// Returns the setup without the server's settings.
+fn of_client(setup: &Setup) -> Setup {
+    let mut client = setup.clone();
+    client.settings.remove(SERVER);
+    client
 }

@@ -2,7 +2,7 @@
 
 use super::{KafkaSession, libs, start_broker};
 use crate::process::io_error;
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
+use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup, System, Tools};
 
 /// Embedded so that the binary runs without a checkout.
 const WORKER_SOURCE: &str = include_str!("../../kafka/KafkaWorker.java");
@@ -18,6 +18,18 @@ impl System for KafkaJava {
 
     fn deployment(&self) -> Deployment {
         Deployment::Networked
+    }
+
+    fn client(&self, _variant: &[String]) -> Client {
+        Client::Java
+    }
+
+    fn guarantees(&self, setup: &Setup) -> Result<Guarantees, DriverError> {
+        super::settings::Settings::new(setup)?.java_guarantees()
+    }
+
+    fn server_name(&self) -> &str {
+        super::Kafka.name()
     }
 
     fn version(&self, _tools: &Tools) -> String {

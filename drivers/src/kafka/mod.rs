@@ -37,7 +37,7 @@ pub use libs::{KAFKA_VERSION, default_libs_dir};
 pub use on_walrus::WalrusKafka;
 pub(crate) use session::{KafkaSession, remove_prefixed};
 
-use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
+use crate::{Client, Deployment, DriverError, Durability, Guarantees, Server, Session, Setup, System, Tools, Usage};
 
 /// Returns the version that the loaded library reports and how it was built, such as `librdkafka 2.16.0 (ready-made)`.
 fn client_version() -> String {
@@ -57,6 +57,14 @@ impl System for Kafka {
 
     fn deployment(&self) -> Deployment {
         Deployment::Networked
+    }
+
+    fn client(&self, variant: &[String]) -> Client {
+        Client::of_kafka(variant)
+    }
+
+    fn guarantees(&self, setup: &Setup) -> Result<Guarantees, DriverError> {
+        guarantees(setup)
     }
 
     fn version(&self, _tools: &Tools) -> String {
@@ -83,6 +91,14 @@ impl System for Kafka {
     fn server_key(&self, setup: &Setup) -> String {
         server_key(setup)
     }
+}
+
+/// Returns what librdkafka or the light client promises in this setup.
+pub(crate) fn guarantees(setup: &Setup) -> Result<Guarantees, DriverError> {
+    if matches!(setup.usage, Usage::Transactions { .. }) {
+        return Ok(Guarantees { is_transactional: true, ..Guarantees::IDEMPOTENT });
+    }
+    settings::Settings::new(setup)?.guarantees()
 }
 
 /// Starts the broker that the setup describes. Returns `None` if one is already running.

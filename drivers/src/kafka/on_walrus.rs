@@ -3,7 +3,7 @@
 use super::settings::Settings;
 use super::{KafkaSession, broker, tls};
 use crate::walrus::{self, Walrus};
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
+use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup, System, Tools};
 
 /// Setting for the broker: a table of its flags, as for the system `walrus`.
 const SERVER: &str = "server";
@@ -19,6 +19,14 @@ impl System for WalrusKafka {
 
     fn deployment(&self) -> Deployment {
         Deployment::Networked
+    }
+
+    fn client(&self, variant: &[String]) -> Client {
+        Client::of_kafka(variant)
+    }
+
+    fn guarantees(&self, setup: &Setup) -> Result<Guarantees, DriverError> {
+        super::guarantees(&of_client(setup))
     }
 
     fn version(&self, tools: &Tools) -> String {

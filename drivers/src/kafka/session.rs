@@ -21,31 +21,7 @@ use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
 use super::transactions::TransactionalProducer;
 use super::{ADMIN_TIMEOUT, kafka_error};
-use crate::{Codec, Consumer, DriverError, GroupMember, Polls, Producer, QueueWorker, Session, Setup, Usage};
-
-/// The producer of a keyed setup. It replaces the system's `producer.*` settings, so that every broker gets the same
-/// client. librdkafka sends a request per partition and linger, and a shorter linger would saturate two cores.
-const KEYED_PRODUCER: [(&str, &str); 3] =
-    [("enable.idempotence", "true"), ("compression.type", "lz4"), ("linger.ms", "10")];
-
-/// A transactional producer, likewise for every broker. It sends at once, and retries after 1 ms instead of 100 ms.
-const TRANSACTIONAL_PRODUCER: [(&str, &str); 3] =
-    [("linger.ms", "0"), ("socket.nagle.disable", "true"), ("retry.backoff.ms", "1")];
-
-/// The producer of [`Usage::Sparse`]. No second record would join a batch, so a linger would only hide the broker's
-/// latency.
-const SPARSE_PRODUCER: [(&str, &str); 3] =
-    [("enable.idempotence", "true"), ("linger.ms", "0"), ("socket.nagle.disable", "true")];
-
-/// The producer of [`Usage::Compressed`]. The size of a batch is that before compression.
-///
-/// It is not idempotent, because librdkafka then busy-waits for each response while the next batch is ready, which
-/// starves a broker on the same cores. One request in flight keeps the records in order instead.
-const COMPRESSING_PRODUCER: [(&str, &str); 2] =
-    [("batch.size", "65536"), ("max.in.flight.requests.per.connection", "1")];
-
-/// The producer of the records that are compacted later.
-const COMPACTION_PRODUCER: [(&str, &str); 2] = [("enable.idempotence", "true"), ("batch.size", "65536")];
+use crate::{Assignor, Codec, Consumer, DriverError, GroupMember, Polls, Producer, QueueWorker, Session, Setup, Usage};
 
 /// The topic settings that start compaction. Replaced segments are deleted at once, which shows when it has ended.
 const COMPACTED_TOPIC: [(&str, &str); 2] = [("cleanup.policy", "compact"), ("file.delete.delay.ms", "0")];
@@ -79,10 +55,11 @@ pub(crate) struct KafkaSession {
     /// Settings of new topics, by Kafka's names.
     topic_config: Vec<(&'static str, String)>,
     producers: u32,
+    has_keys: bool,
+    assignor: Option<Assignor>,
     usage: Usage,
     /// Brokers of the cluster, with ids from 1.
     nodes: i32,
-    /// Replication factor of topics whose replicas the cluster places.
     replicas: i32,
     /// librdkafka producer instances, created on first use. Producer `i` uses instance `i % len`.
     instances: Mutex<Vec<Option<Arc<Instance>>>>,
@@ -96,7 +73,11 @@ impl KafkaSession {
             .clone()
             .ok_or_else(|| DriverError::System("no address of a Kafka broker in the setup".into()))?;
         let settings = Settings::new(setup)?;
-        if (setup.is_keyed() || !matches!(setup.usage, Usage::Plain | Usage::Queue(_))) && settings.light()?.is_some() {
+        let needs_librdkafka = setup.is_partitioned()
+            || setup.has_keys
+            || setup.codec.is_some()
+            || !matches!(setup.usage, Usage::Plain | Usage::Queue(_));
+        if needs_librdkafka && settings.light()?.is_some() {
             return Err(DriverError::Unavailable {
                 cause: "the light client has no keys, compression, transactions or several partitions".into(),
                 remedy: "remove `light` from the row".into(),
@@ -111,9 +92,11 @@ impl KafkaSession {
             partitions: setup.partitions as usize,
             topic_config: limits.into_iter().filter_map(|(name, bytes)| Some((name, bytes?.to_string()))).collect(),
             producers: setup.producers,
+            has_keys: setup.has_keys,
+            assignor: setup.assignor,
             usage: setup.usage,
             nodes: setup.nodes.cast_signed(),
-            replicas: setup.tools.clusters.first().map_or(1, |cluster| cluster.replicas.cast_signed()),
+            replicas: setup.replicas.cast_signed(),
             instances: Mutex::new(vec![None; instances]),
         })
     }
@@ -177,8 +160,7 @@ impl KafkaSession {
     /// Returns the replica sets that partitions use in turn, leader first. This spreads leaders evenly, which Kafka's
     /// random assignment does not do for a handful of topics.
     fn replica_sets(&self) -> Vec<Vec<i32>> {
-        let nodes = self.nodes;
-        let replicas = self.nodes.min(3);
+        let KafkaSession { nodes, replicas, .. } = *self;
         let set = |first: i32| (0..replicas).map(|next| (first + next) % nodes + 1).collect();
         if nodes > 1 { (0..nodes).map(set).collect() } else { Vec::new() }
     }
@@ -189,35 +171,22 @@ impl KafkaSession {
         if let Some(instance) = &instances[slot] {
             return Ok(Arc::clone(instance));
         }
-        let config = match self.usage {
-            Usage::Compaction { has_zstd, .. } => {
-                let mut config = self.config(&COMPACTION_PRODUCER);
-                config.set("compression.type", if has_zstd { "zstd" } else { "none" });
-                config
-            }
-            Usage::Compressed(codec) => {
-                let mut config = self.config(&COMPRESSING_PRODUCER);
-                config.set("compression.type", codec.name());
-                config
-            }
-            Usage::Sparse | Usage::OffsetCommits => self.config(&SPARSE_PRODUCER),
-            _ if self.partitions > 1 => self.config(&KEYED_PRODUCER),
-            _ => self.settings.producer(&self.endpoint),
-        };
+        let config = self.settings.producer(&self.endpoint);
         let made = Arc::new(Instance::new(&config, self.producers)?);
         instances[slot] = Some(Arc::clone(&made));
         Ok(made)
     }
 
     fn kafka_producer(&self, instance: Arc<Instance>, id: u32) -> KafkaProducer<'_> {
-        let has_keys = self.partitions > 1 || matches!(self.usage, Usage::Compaction { .. });
-        KafkaProducer::new(instance, id, &self.topics, self.partitions, has_keys)
+        KafkaProducer::new(instance, id, &self.topics, self.partitions, self.has_keys)
     }
 
     /// Creates producer `id` with `ids` transactional ids. They start with the topic's name, which is the run's own.
     fn transactional_producer(&self, id: u32, ids: u32) -> Result<TransactionalProducer<'_>, DriverError> {
         let client = |turn| {
-            let mut config = self.config(&TRANSACTIONAL_PRODUCER);
+            let mut config = self.settings.producer(&self.endpoint);
+            // With the default of 100 ms, the waits before retries would hide the broker.
+            config.set("retry.backoff.ms", "1");
             config.set("transactional.id", format!("{}-{id}-{turn}", self.topics[0]));
             Ok(self.kafka_producer(Arc::new(Instance::new(&config, self.producers)?), id))
         };
@@ -356,9 +325,12 @@ impl Session for KafkaSession {
     fn join(&self, group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {
         let mut config = self.config(&GROUP_MEMBER);
         config.set("group.id", group);
-        if self.usage == Usage::Sparse {
-            // Producers write to the partitions in turn. With ranges, only one member at a time would be busy.
-            config.set("partition.assignment.strategy", "roundrobin");
+        if let Some(assignor) = self.assignor {
+            let name = match assignor {
+                Assignor::Range => "range",
+                Assignor::RoundRobin => "roundrobin",
+            };
+            config.set("partition.assignment.strategy", name);
         }
         Ok(Box::new(KafkaGroupMember::new(&config, &self.topics, self.partitions)?))
     }
@@ -434,13 +406,13 @@ pub(super) mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::{Durability, Setup, Tools};
 
     #[test]
     fn leaders_are_spread_over_all_brokers() {
         let sets = |nodes| {
             let mut setup = setup(Path::new("/nowhere"));
             setup.nodes = nodes;
+            setup.replicas = nodes;
             setup.endpoint = Some("127.0.0.1:1".into());
             KafkaSession::open(&setup).unwrap_or_else(|error| panic!("{error}")).replica_sets()
         };
@@ -453,22 +425,8 @@ pub(super) mod tests {
         Setup {
             data_dir: data_dir.to_owned(),
             topics: vec!["events".into()],
-            durability: Durability::PageCache,
-            producers: 1,
-            one_in_flight: false,
-            in_flight_bytes: 4 << 20,
             variant: vec!["tuned".into()],
-            settings: toml::Table::new(),
-            tools: Tools::default(),
-            endpoint: None,
-            nodes: 1,
-            partitions: 1,
-            retention_bytes: None,
-            segment_bytes: None,
-            security_dir: None,
-            has_bucket: false,
-            has_slow_fsync: false,
-            usage: Usage::Plain,
+            ..Setup::default()
         }
     }
 }

@@ -24,9 +24,9 @@ use std::time::Duration;
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
-use super::light;
 use super::tls::Tls;
-use crate::{DriverError, Durability, Setup};
+use super::{kafka_error, light};
+use crate::{Client, Codec, DriverError, Durability, Guarantees, Setup};
 
 /// Size limit for broker and clients. Records of 1 MiB exceed Kafka's default of 1,048,588 bytes per batch.
 const MESSAGE_BYTES_MAX: u32 = 16 * 1024 * 1024;
@@ -49,7 +49,8 @@ pub(super) struct Settings {
     values: BTreeMap<String, String>,
     jvm: Vec<String>,
     durability: Durability,
-    nodes: u32,
+    replicas: u32,
+    codec: Option<Codec>,
     idempotent: bool,
     is_light: bool,
     /// Set with one record in flight, where lingering only adds latency. The `vanilla` variant keeps the default.
@@ -79,9 +80,10 @@ impl Settings {
             values,
             jvm,
             durability: setup.durability,
-            nodes: setup.nodes,
+            replicas: setup.replicas,
+            codec: setup.codec,
             idempotent: has_word("idempotent"),
-            is_light: has_word("light"),
+            is_light: Client::of_kafka(&setup.variant) == Client::Light,
             no_linger: setup.one_in_flight && !has_word("vanilla"),
             tls: Tls::of(setup)?,
         })
@@ -128,7 +130,7 @@ impl Settings {
         lines.insert("log.retention.check.interval.ms".into(), "1000".into());
         lines.insert("group.initial.rebalance.delay.ms".into(), "0".into());
         lines.insert("message.max.bytes".into(), MESSAGE_BYTES_MAX.to_string());
-        if self.nodes > 1 {
+        if self.replicas > 1 {
             // `acks=all` waits for all in-sync replicas, and fails if fewer than two are in sync.
             lines.insert("min.insync.replicas".into(), "2".into());
         }
@@ -144,6 +146,9 @@ impl Settings {
     pub(super) fn light(&self) -> Result<Option<light::Config>, DriverError> {
         if !self.is_light {
             return Ok(None);
+        }
+        if self.values.get("producer.enable.idempotence").is_some_and(|value| value != "true") {
+            return Err(bad_setting("producer.enable.idempotence", "true for the light client"));
         }
         let linger_ms = if self.no_linger { 0 } else { self.number("producer.linger.ms", 5)? };
         let fetch_bytes = self.number("consumer.fetch.message.max.bytes", 1 << 20)?;
@@ -174,7 +179,7 @@ impl Settings {
     pub(super) fn producer(&self, endpoint: &str) -> ClientConfig {
         let mut config = self.client(endpoint);
         config.set("message.max.bytes", MESSAGE_BYTES_MAX.to_string());
-        config.set("compression.type", "none");
+        config.set("compression.type", self.codec.map_or("none", Codec::name));
         config.extend(self.with_prefix("producer.").map(|(k, v)| (k.into(), v.into())));
         if self.idempotent {
             config.set("enable.idempotence", "true");
@@ -185,6 +190,29 @@ impl Settings {
             config.set("linger.ms", "0");
         }
         config
+    }
+
+    /// Returns what librdkafka's producer promises, or the light client's if the variant selects it.
+    pub(super) fn guarantees(&self) -> Result<Guarantees, DriverError> {
+        if self.is_light {
+            return Ok(Guarantees::IDEMPOTENT);
+        }
+        // librdkafka itself knows the defaults and the other spellings of its settings.
+        let failed = |error| kafka_error("the profile's client settings", &error);
+        let config = self.producer("").create_native_config().map_err(failed)?;
+        let is_idempotent = config.get("enable.idempotence").map_err(failed)? == "true";
+        let has_one_request = config.get("max.in.flight.requests.per.connection").map_err(failed)? == "1";
+        Ok(Guarantees { is_ordered: is_idempotent || has_one_request, is_idempotent, is_transactional: false })
+    }
+
+    /// Returns what the Java client's producer promises. It is idempotent by default, unless a setting rules that out.
+    pub(super) fn java_guarantees(&self) -> Result<Guarantees, DriverError> {
+        let requests = self.number("producer.max.in.flight.requests.per.connection", 5)?;
+        let waits_for_all = self.values.get("producer.acks").is_none_or(|acks| acks == "all" || acks == "-1");
+        let by_default = waits_for_all && requests <= 5 && self.number("producer.retries", 1)? > 0;
+        let asked = self.values.get("producer.enable.idempotence").map(|value| value == "true");
+        let is_idempotent = self.idempotent || asked.unwrap_or(by_default);
+        Ok(Guarantees { is_ordered: is_idempotent || requests == 1, is_idempotent, is_transactional: false })
     }
 
     /// Returns the configuration of a consumer, which always checks CRCs.

@@ -12,7 +12,7 @@ pub(crate) mod socket;
 
 use serde::Deserialize;
 
-use crate::{Ack, DriverError, Session, Setup};
+use crate::{Ack, DriverError, Guarantees, Session, Setup};
 
 /// A client protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -50,6 +50,17 @@ impl Protocol {
             Protocol::NatsJetstream => nats::is_responding(endpoint),
             Protocol::RedisStreams => redis::is_responding(endpoint),
             Protocol::Walrus => crate::walrus::is_responding(endpoint),
+        }
+    }
+
+    /// Returns what the client's producers promise in this setup.
+    #[cfg_attr(not(feature = "kafka"), allow(unused_variables))]
+    pub(crate) fn guarantees(self, setup: &Setup) -> Result<Guarantees, DriverError> {
+        self.check()?;
+        match self {
+            #[cfg(feature = "kafka")]
+            Protocol::Kafka => crate::kafka::guarantees(setup),
+            _ => Ok(Guarantees::ORDERED),
         }
     }
 

@@ -27,7 +27,9 @@ use self::writeback::Writeback;
 use self::writer::{Flush, Mode, Writer};
 use crate::process::io_error;
 use crate::settings::Settings;
-use crate::{Ack, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools};
+use crate::{
+    Ack, Ceiling, Consumer, Deployment, DriverError, Durability, Producer, Server, Session, Setup, System, Tools,
+};
 
 /// Maximum number of buffers in one write of a writer thread.
 const GROUP_BUFFERS_MAX: usize = 64;
@@ -82,6 +84,10 @@ impl System for Raw {
 
     fn deployment(&self) -> Deployment {
         Deployment::Embedded
+    }
+
+    fn ceiling(&self) -> Option<Ceiling> {
+        Some(Ceiling::Hardware)
     }
 
     fn version(&self, _tools: &Tools) -> String {

@@ -21,7 +21,7 @@ use crate::process::Launch;
 use crate::server_process::ServerProcess;
 use crate::settings::Settings;
 use crate::walrus::ClientSession;
-use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
+use crate::{Ceiling, Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 
 /// Subcommand of the harness that runs [`run`].
 const SUBCOMMAND: &str = "raw-server";
@@ -131,6 +131,10 @@ impl System for RawNetworked {
 
     fn deployment(&self) -> Deployment {
         Deployment::Networked
+    }
+
+    fn ceiling(&self) -> Option<Ceiling> {
+        Some(Ceiling::Hardware)
     }
 
     fn version(&self, _tools: &Tools) -> String {

@@ -5,7 +5,7 @@
 use std::process::Command;
 
 use super::Walrus;
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools, registry};
+use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup, System, Tools, registry};
 
 /// The baseline's system name.
 pub const BASELINE: &str = "walrus-baseline";
@@ -22,9 +22,8 @@ impl Baseline {
     }
 }
 
-fn driver(setup: &Setup) -> Box<dyn System> {
-    registry::find(&setup.tools, Baseline::counterpart(&setup.variant), Deployment::Networked)
-        .expect("both drivers of Walrus are always registered")
+fn driver(variant: &[String]) -> Box<dyn System> {
+    registry::driver(Baseline::counterpart(variant)).expect("both drivers of Walrus are always registered")
 }
 
 impl System for Baseline {
@@ -34,6 +33,14 @@ impl System for Baseline {
 
     fn deployment(&self) -> Deployment {
         Deployment::Networked
+    }
+
+    fn client(&self, variant: &[String]) -> Client {
+        driver(variant).client(variant)
+    }
+
+    fn guarantees(&self, setup: &Setup) -> Result<Guarantees, DriverError> {
+        driver(&setup.variant).guarantees(setup)
     }
 
     fn version(&self, tools: &Tools) -> String {
@@ -56,7 +63,7 @@ impl System for Baseline {
 
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         let setup = Setup { tools: with_baseline_binary(&setup.tools), ..setup.clone() };
-        driver(&setup).start(&setup).map_err(|error| match error {
+        driver(&setup.variant).start(&setup).map_err(|error| match error {
             DriverError::Unavailable { cause, .. } => DriverError::Unavailable {
                 cause,
                 remedy: "if it does not know a flag, give both builds settings without it: take it out of `server` in \
@@ -68,7 +75,7 @@ impl System for Baseline {
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
-        driver(setup).open(setup)
+        driver(&setup.variant).open(setup)
     }
 }
 

@@ -65,6 +65,7 @@ impl ClientSession {
             topic_settings: TopicSettings {
                 durability: Some(durability),
                 acks: has_word("all").then_some(AckPolicy::All),
+                replicas: (setup.nodes > 1).then_some(setup.replicas),
                 segment_bytes: setup.segment_bytes,
                 retention_bytes: setup.retention_bytes,
                 ..TopicSettings::default()

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Ack, Durability, Producer, Server, Session, Setup, System, Tools, Usage};
+use walrus_drivers::{Ack, Producer, Server, Session, Setup, System};
 
 pub const TOPICS: usize = 3;
 pub const PRODUCERS: u32 = 2;
@@ -28,22 +28,10 @@ pub fn setup(data_dir: &Path, variant: &[&str]) -> Setup {
     Setup {
         data_dir: data_dir.to_owned(),
         topics: (0..TOPICS).map(|index| format!("topic-{index}")).collect(),
-        durability: Durability::PageCache,
         producers: PRODUCERS,
-        one_in_flight: false,
         in_flight_bytes: 1 << 20,
         variant: variant.iter().map(|&word| word.to_owned()).collect(),
-        settings: toml::Table::new(),
-        tools: Tools::default(),
-        endpoint: None,
-        nodes: 1,
-        partitions: 1,
-        retention_bytes: None,
-        segment_bytes: None,
-        security_dir: None,
-        has_bucket: false,
-        has_slow_fsync: false,
-        usage: Usage::Plain,
+        ..Setup::default()
     }
 }
 

@@ -111,7 +111,7 @@ struct RunArgs {
     #[arg(long, value_name = "SYSTEM", conflicts_with_all = ["systems", "baseline", "bootstrap"])]
     control: Option<String>,
     /// Number of rounds, in each of which every row runs once. A verdict needs six. Overrides the profile.
-    #[arg(long, alias = "repeats", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
     /// Duration of each timed run in seconds. Overrides the profile.
     #[arg(long, value_parser = seconds)]

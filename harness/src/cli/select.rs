@@ -7,9 +7,9 @@ use walrus_drivers::remote::RemoteCluster;
 use walrus_drivers::{Durability, Tools, registry, slow_fsync};
 use walrus_faults::{DiskSize, Machine};
 
+use crate::plan::case::{Case, Kind};
 use crate::plan::profile::{RowName, natural_deployment};
-use crate::plan::workload::{Case, Kind};
-use crate::plan::{Plan, survival};
+use crate::plan::{MODEL, Plan, survival};
 use crate::results::survival::NAME as SURVIVAL;
 use crate::run::preflight::Finding;
 
@@ -44,14 +44,14 @@ pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, F
     let mut skipped = BTreeSet::new();
     if !cfg!(feature = "tls") {
         let reason = "this build has no TLS; build with --features tls, or run: make bench-all WORKLOAD=typical-tls";
-        let over_tls = plan.blocks.extract_if(.., |block| block.case.has_tls);
+        let over_tls = plan.blocks.extract_if(.., |block| block.case.tls);
         skipped.extend(over_tls.map(|block| Skipped::new(&block.workload, "", reason)));
     }
-    if plan.blocks.iter().any(|block| block.case.has_slow_fsync)
+    if plan.blocks.iter().any(|block| block.case.slow_fsync)
         && let Err(error) = tempfile::tempdir().and_then(|dir| slow_fsync::check(dir.path()))
     {
         let reason = format!("failed to delay fsyncs ({error}); that needs Linux 5.9 and permission to use seccomp");
-        let slow = plan.blocks.extract_if(.., |block| block.case.has_slow_fsync);
+        let slow = plan.blocks.extract_if(.., |block| block.case.slow_fsync);
         skipped.extend(slow.map(|block| Skipped::new(&block.workload, "", &reason)));
     }
     for block in &plan.blocks {
@@ -94,7 +94,7 @@ pub(super) fn remote(plan: &mut Plan, clusters: &[RemoteCluster]) -> BTreeSet<Sk
         let of_each = |row: &RowName| -> Vec<RowName> {
             clusters.iter().map(|cluster| RowName { system: cluster.name.clone(), ..row.clone() }).collect()
         };
-        block.rows = block.rows.iter().filter(|row| row.system == "kafka").flat_map(of_each).collect();
+        block.rows = block.rows.iter().filter(|row| row.system == MODEL).flat_map(of_each).collect();
         block.has_ceilings = false;
         let obstacle = obstacle(&block.case);
         skipped.extend(obstacle.map(|reason| Skipped::new(&block.workload, "", reason)));
@@ -114,9 +114,9 @@ fn obstacle(case: &Case) -> Option<&'static str> {
         Kind::Compaction => Some("the harness cannot see when a remote broker has finished compacting"),
         Kind::Queue => Some("the light client supports share groups only on a single broker"),
         _ if case.durability == Durability::Synced => Some("a Kafka client can neither request nor observe an fsync"),
-        _ if case.has_tls => Some("the harness has no certificate or login for a remote broker"),
-        _ if case.has_bucket => Some("the harness cannot give a remote broker a bucket"),
-        _ if case.has_slow_fsync => Some("the harness cannot delay the fsyncs of a remote broker"),
+        _ if case.tls => Some("the harness has no certificate or login for a remote broker"),
+        _ if case.tiered => Some("the harness cannot give a remote broker a bucket"),
+        _ if case.slow_fsync => Some("the harness cannot delay the fsyncs of a remote broker"),
         _ if case.nodes > 1 => Some("its three-node cases would repeat other rows, which all use REPLICAS"),
         _ => None,
     }

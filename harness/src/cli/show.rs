@@ -13,7 +13,6 @@ use crate::results::{ReportError, Results};
 #[derive(Debug, Subcommand)]
 pub enum Show {
     /// Rewrite the charts, summary.md and index.html of a run from its CSV files.
-    #[command(alias = "chart")]
     Report {
         /// Directory of the run, such as results/latest.
         dir: PathBuf,

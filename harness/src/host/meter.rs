@@ -9,6 +9,7 @@ use crate::host::jit::{self, Jit};
 use crate::host::proc::{Device, DeviceUse, MachineCpu, ProcessUse};
 use crate::host::{cores, proc};
 use crate::results::csv::SummaryRow;
+use crate::results::flags::Flag;
 
 /// A client thread that uses more than this fraction of a core may be the bottleneck.
 const THREAD_BUSY: f64 = 0.9;
@@ -132,35 +133,29 @@ impl Reading {
         row.peak_rss_mb = Some(self.rss_peak_bytes as f64 / 1e6);
         row.device_flushes = self.device_flushes;
         row.steal_pct = Some(self.steal_pct);
-        if self.is_client_bound(cores, row.has_flag("external")) {
-            row.add_flag("client-bound");
+        if self.is_client_bound(cores, row.flags.has(Flag::External)) {
+            row.flags.add(Flag::ClientBound);
         }
         if self.server_cpu.is_some() && cores::split().is_some() {
-            row.add_flag("pinned");
+            row.flags.add(Flag::Pinned);
         }
-        if let Some(pct) = self.jit_pct {
-            row.add_flag(&format!("jit_pct={pct:.1}"));
-            if pct > jit::BUSY_PCT {
-                row.add_flag("not-warm");
-            }
+        row.jit_pct = self.jit_pct;
+        if self.jit_pct.is_some_and(|pct| pct > jit::BUSY_PCT) {
+            row.flags.add(Flag::NotWarm);
         }
     }
 
-    /// Adds the flags of a compaction row, whose byte count must already be set.
+    /// Fills in the columns of a compaction row, whose byte count must already be set.
     pub fn fill_compaction(&self, row: &mut SummaryRow) {
-        if let Some(cpu) = self.server_cpu {
-            row.add_flag(&format!("mb_per_cpu_s={:.1}", row.payload_bytes_total as f64 / 1e6 / cpu.as_secs_f64()));
-        }
-        row.add_flag(&format!("added_rss_mb={:.1}", self.rss_added_bytes as f64 / 1e6));
+        row.mb_per_cpu_s = self.server_cpu.map(|cpu| row.payload_bytes_total as f64 / 1e6 / cpu.as_secs_f64());
+        row.added_rss_mb = Some(self.rss_added_bytes as f64 / 1e6);
     }
 
-    /// Adds the flags of a row with a slow fsync. Fails it if the delayed calls cannot explain the device's flushes.
+    /// Fills in the columns of a slow fsync. Fails the row if the delayed calls cannot explain the device's flushes.
     pub fn fill_slow_fsync(&self, row: &mut SummaryRow) {
         let Delayed { calls, waited } = self.delayed;
-        row.add_flag(&format!("delayed_fsyncs={calls}"));
-        if calls > 0 {
-            row.add_flag(&format!("fsync_delay_ms={:.2}", waited.as_secs_f64() * 1e3 / calls as f64));
-        }
+        row.delayed_fsyncs = Some(calls);
+        row.fsync_delay_ms = (calls > 0).then(|| waited.as_secs_f64() * 1e3 / calls as f64);
         let explained = FLUSHES_PER_FSYNC_MAX * calls as f64 + OTHER_FLUSHES_PER_S_MAX * self.elapsed.as_secs_f64();
         if let Some(flushes) = self.device_flushes.filter(|flushes| *flushes as f64 > explained && row.error.is_empty())
         {
@@ -199,7 +194,8 @@ mod tests {
             reading.fill_slow_fsync(&mut row);
             row
         };
-        assert_eq!(row(1000, 2000).flags, "delayed_fsyncs=1000 fsync_delay_ms=4.10");
+        assert_eq!(row(1000, 2000).delayed_fsyncs, Some(1000));
+        assert!(row(1000, 2000).fsync_delay_ms.is_some_and(|ms| (ms - 4.1).abs() < 1e-9));
         assert!(row(1000, 2000).is_valid() && row(0, 10).is_valid());
         assert!(!row(0, 1000).is_valid() && !row(100, 10_000).is_valid());
     }

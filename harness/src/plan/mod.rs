@@ -4,6 +4,7 @@
 //! all the rows that are compared in it. In each *round* of a block, every row runs once. The *ceilings* are
 //! pseudo-systems that bound the results: `raw` is the bare hardware and `null` is the load generator alone.
 
+pub mod case;
 pub mod order;
 pub mod profile;
 pub mod resume;
@@ -13,16 +14,19 @@ pub mod workload;
 
 use std::path::PathBuf;
 
+use walrus_drivers::folder::Folder;
+use walrus_drivers::protocol::Protocol;
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Deployment, Durability, Usage};
+use walrus_drivers::{Ceiling, Deployment, Durability, registry};
 
+use self::case::{Case, Kind};
 use self::profile::{BlockTable, Profile, RowName};
-use self::workload::{Case, Kind};
 use crate::host::Throttle;
-use crate::results::CONTROL;
-use crate::results::labels::is_system;
 use crate::results::survival::NAME as SURVIVAL;
 use walrus_worker::protocol::Load;
+
+/// The system whose rows a system runs if no profile lists it. A remote cluster also takes its client settings.
+pub const MODEL: &str = "kafka";
 
 /// Duration of a failover run in seconds. It must outlast Kafka's default broker session timeout of 9 s.
 pub const FAILOVER_S: f64 = 30.0;
@@ -31,11 +35,9 @@ pub const KILL_AT_S: f64 = 10.0;
 
 /// Records per second on the quiet topic of a sustained run.
 const QUIET_PER_S: f64 = 100.0;
-/// Segment size of a keyed topic. It is small, because every round has to fill the retention first.
-const KEYED_SEGMENT_BYTES: u64 = 8 << 20;
+/// No profile shrinks the retention of a partition below this, so that a segment stays larger than a batch.
+const RETENTION_BYTES_MIN: u64 = 8 << 20;
 
-/// Maximum replication factor.
-const REPLICAS_MAX: u32 = 3;
 /// Sustained write rate of the fastest system on a fast device.
 const SUSTAINED_BYTES_PER_S: f64 = 1.5e9;
 
@@ -80,22 +82,23 @@ pub struct Block {
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker<'a>(&self, row: &'a RowName) -> (&'a str, Durability, u32, [bool; 8]) {
+    pub fn broker(&self, row: &RowName) -> (String, Durability, u32, [bool; 8]) {
         let case = &self.case;
-        let system = row.system.trim_end_matches("-java");
+        let driver = registry::driver(&row.system);
+        let system = driver.as_ref().map_or(row.system.as_str(), |driver| driver.server_name()).to_owned();
         (
             system,
             case.durability,
             case.nodes,
             [
                 row.variant.contains("vanilla"),
-                row.is_control(),
+                row.is_control,
                 case.kind == Kind::Failover,
                 case.kind == Kind::Compaction,
                 case.kind == Kind::Queue,
-                case.has_tls,
-                case.has_bucket,
-                case.has_slow_fsync,
+                case.tls,
+                case.tiered,
+                case.slow_fsync,
             ],
         )
     }
@@ -134,11 +137,8 @@ impl Plan {
         }
         let burst_bytes = throttle.burst_bytes(profile.burst_bytes_max);
         for Block { case, .. } in &mut blocks {
-            case.retention_bytes = retention_bytes(case, &profile, throttle);
-            // lz4 halves the backlog.
-            case.backlog_bytes = if case.kind == Kind::Backlog { 4 * profile.burst_bytes_max } else { 0 };
-            case.fit_compaction(profile.burst_bytes_max);
-            case.fit_queue(profile.burst_bytes_max);
+            fit_retention(case, &profile, throttle);
+            fit_backlog(case, &profile);
         }
         let survival = survival_subjects(&profile, options)?;
         if blocks.is_empty() && survival.is_empty() {
@@ -161,28 +161,36 @@ impl Plan {
             if block.has_ceilings {
                 keep_needed_ceilings(&mut block.rows);
             }
-            is_whole || block.rows.iter().any(|row| !matches!(row.system.as_str(), "raw" | "null"))
+            is_whole || block.rows.iter().any(|row| row.ceiling().is_none())
         });
     }
 
     /// Returns true if a sustained case retains so little that its data can be deleted before it reaches the disk.
     pub fn fits_in_cache(&self, case: &Case) -> bool {
-        let retained = case.retention_bytes.unwrap_or(0) * case.replicas();
+        let retained = case.retention_bytes.unwrap_or(0) * case.partition_replicas();
         case.kind == Kind::Sustained && retained < self.dirty_bytes / 10 * 9
+    }
+
+    /// Returns the payload bytes of the topic that is read beside the load, or 0 if the case has none.
+    pub fn backlog_bytes(&self, case: &Case) -> u64 {
+        if case.kind == Kind::Backlog {
+            2 * self.profile.burst_bytes_max * case.body.compression_ratio(case.codec)
+        } else {
+            0
+        }
     }
 
     /// Returns the load to apply to `row` in `case`.
     pub fn load(&self, case: &Case, row: &RowName) -> Load {
         let profile = &self.profile;
-        let warmup_s = profile.open_warmup_s + case.first_lap_s();
+        let warmup_s = profile.open_warmup_s + f64::from(case.extra_warmup_s);
+        let volume = self.burst_bytes * u64::from(case.volume_pct) / 100;
         let (seconds, payload_bytes) = match case.kind {
             // A cluster on one machine writes every byte once per replica.
-            Kind::Burst => (profile.closed_s_max, Some(self.burst_bytes / u64::from(case.nodes.min(REPLICAS_MAX)))),
-            // Every system must read the same volume, however long it takes to write. Half a burst is enough for a warm
-            // read, which makes several passes, and for small batches, which are slower to read.
-            Kind::ReadCold if case.batch_bytes.is_none() => (FIXTURE_S_MAX, Some(self.burst_bytes)),
-            Kind::ReadCold | Kind::ReadWarm => (FIXTURE_S_MAX, Some(self.burst_bytes / 2)),
-            Kind::Sustained if row.system != "raw" => (profile.sustained_s, None),
+            Kind::Burst => (profile.closed_s_max, Some(volume / u64::from(case.replicas))),
+            // Every system must read the same volume, however long it takes to write.
+            Kind::ReadCold | Kind::ReadWarm => (FIXTURE_S_MAX, Some(volume)),
+            Kind::Sustained if !row.is_raw() => (profile.sustained_s, None),
             Kind::Sustained | Kind::Saturation => (profile.sustained_s / 3.0, None),
             Kind::Timed => (profile.timed_s, payload_budget_bytes(profile.timed_s, row)),
             Kind::Tail => (warmup_s + profile.open_s, None),
@@ -191,44 +199,62 @@ impl Plan {
             // The first transactions also open the partitions, so a longer round dilutes that cost.
             Kind::Transactions => (2.0 * profile.timed_s, None),
             Kind::Compaction => (FIXTURE_S_MAX, case.compaction_payload_bytes()),
-            Kind::Queue => (profile.timed_s, case.queue().map(|queue| queue.records * case.record_bytes.max as u64)),
+            Kind::Queue => (profile.timed_s, case.backlog_records.map(|records| records * case.keyed_record_bytes())),
         };
         Load {
-            record_bytes: case.record_bytes,
+            record_bytes: case.record_bytes(),
+            body: case.body,
             seconds: Some(seconds),
             payload_bytes,
             is_burst: case.kind == Kind::Burst,
-            rate_per_s: case.rate_per_s,
+            primes_partitions: case.prime_partitions,
+            rate_per_s: case.rate_per_s.map(|rate| rate as f64),
             warmup_s: if case.rate_per_s.is_some() { warmup_s } else { 0.0 },
-            tail: matches!(case.kind, Kind::Tail | Kind::Backlog),
+            tail: case.kind.is_end_to_end(),
             groups: case.groups,
             has_ramp: case.retention_bytes.is_some(),
-            quiet_per_s: (case.kind == Kind::Sustained && row.system != "raw").then_some(QUIET_PER_S),
+            quiet_per_s: (case.kind == Kind::Sustained && !row.is_raw()).then_some(QUIET_PER_S),
             kill_at_s: (case.kind == Kind::Failover).then_some(KILL_AT_S),
             ack_log: None,
         }
     }
 }
 
-/// Returns the retention per partition. The minimums keep a segment larger than a batch.
-fn retention_bytes(case: &Case, profile: &Profile, throttle: Throttle) -> Option<u64> {
-    let bytes_max = profile.retention_bytes_max / case.replicas();
-    if case.kind == Kind::Sustained {
+/// Fits the retention to the profile and the machine. It keeps its number of segments.
+fn fit_retention(case: &mut Case, profile: &Profile, throttle: Throttle) {
+    let Some(stated) = case.retention_bytes else { return };
+    let bytes_max = profile.retention_bytes_max / case.partition_replicas();
+    let fitted = if case.outgrow_cache {
         // Keep more than the kernel lets become dirty. Otherwise data could be deleted without ever reaching the disk.
-        let bytes = (throttle.dirty_bytes / case.replicas()).next_multiple_of(128 << 20);
-        return Some(bytes.min(bytes_max).max(64 << 20));
-    }
-    case.is_typical().then(|| bytes_max.clamp(8 << 20, KEYED_SEGMENT_BYTES * case.retained_segments()))
+        let dirty_bytes = (throttle.dirty_bytes / case.partition_replicas()).next_multiple_of(128 << 20);
+        dirty_bytes.min(bytes_max).max(stated)
+    } else {
+        stated.min(bytes_max.max(RETENTION_BYTES_MIN))
+    };
+    case.retention_bytes = Some(fitted);
+    scale_segments(case, stated, fitted);
+}
+
+/// Limits the records that are drained or compacted to a burst. They keep their number of segments.
+fn fit_backlog(case: &mut Case, profile: &Profile) {
+    let Some(stated) = case.backlog_records else { return };
+    let fitted = stated.min(profile.burst_bytes_max / case.keyed_record_bytes());
+    case.backlog_records = Some(fitted);
+    scale_segments(case, stated, fitted);
+}
+
+fn scale_segments(case: &mut Case, stated: u64, fitted: u64) {
+    let scale = |bytes: u64| (u128::from(bytes) * u128::from(fitted) / u128::from(stated.max(1))) as u64;
+    case.segment_bytes = case.segment_bytes.map(scale);
 }
 
 /// Returns the payload limit that keeps a run of `seconds` within its disk budget.
 fn payload_budget_bytes(seconds: f64, row: &RowName) -> Option<u64> {
-    let amplification = match row.system.as_str() {
-        "null" => return None,
-        // RocksDB stores each record in its WAL and in an SST file.
-        "rocksdb" => 2.0,
-        _ => 1.0,
-    };
+    if row.ceiling() == Some(Ceiling::Generator) {
+        return None;
+    }
+    // RocksDB stores each record in its WAL and in an SST file.
+    let amplification = if row.system == "rocksdb" { 2.0 } else { 1.0 };
     Some(((seconds * TIMED_BYTES_PER_S).min(TIMED_BYTES_MAX) / amplification) as u64)
 }
 
@@ -236,8 +262,8 @@ fn payload_budget_bytes(seconds: f64, row: &RowName) -> Option<u64> {
 /// none, because they are too slow for page faults to matter. A ramp faults its pages before the measurement.
 pub fn page_cache_bytes(case: &Case, load: &Load) -> u64 {
     match case.kind {
-        Kind::Burst => load.payload_bytes.unwrap_or(0) * u64::from(case.nodes.clamp(1, REPLICAS_MAX)),
-        Kind::Timed if case.window_bytes.is_none() => 0,
+        Kind::Burst => load.payload_bytes.unwrap_or(0) * u64::from(case.replicas),
+        Kind::Timed if case.is_one_in_flight() => 0,
         Kind::Timed => (load.seconds.unwrap_or(0.0) * SUSTAINED_BYTES_PER_S) as u64,
         _ => 0,
     }
@@ -247,7 +273,7 @@ pub fn page_cache_bytes(case: &Case, load: &Load) -> u64 {
 fn has_ceilings(case: &Case) -> bool {
     // Three replicas on one device cannot be compared with a ceiling that writes once, nor can compressed records
     // with one that writes all their bytes.
-    case.nodes == 1 && case.usage == Usage::Plain && matches!(case.kind, Kind::Burst | Kind::Timed)
+    case.nodes == 1 && !case.needs_kafka_protocol() && matches!(case.kind, Kind::Burst | Kind::Timed)
 }
 
 /// Returns the profile's tables for the requested workloads. Those that it lacks come from `reference`.
@@ -292,19 +318,19 @@ fn add_blocks(
 ) -> Result<(), String> {
     let workload = workload::find(&table.workload, &table.rates_per_s).map_err(|e| e.to_string())?;
     let rows: Vec<RowName> = table.rows.iter().map(|row| RowName::parse(row)).collect::<Result<_, _>>()?;
-    for case in workload.cases.into_iter().filter(|case| table.wants(case)) {
+    let wants_raw = options.systems.contains(&RowName::raw().system);
+    for (case, systems) in workload.cases.into_iter().filter(|(case, _)| table.wants(case)) {
         let mut chosen: Vec<RowName> = rows.clone();
         add_custom_systems(&mut chosen, &case, profile, options);
-        chosen.retain(|row| is_wanted(row, &case, options));
+        chosen.retain(|row| is_wanted(row, &case, options) && (systems.is_empty() || systems.contains(&row.system)));
         let rounds = options.rounds.or(table.rounds).unwrap_or(profile.rounds);
         let has_ceilings = profile.ceilings && has_ceilings(&case);
-        let has_subject =
-            chosen.iter().any(|row| row.system != "raw") || options.systems.iter().any(|name| name == "raw");
+        let has_subject = wants_raw || chosen.iter().any(|row| !row.is_raw());
         let shows_disk_limit = case.kind == Kind::Sustained && has_subject && !options.has_baseline;
         if has_ceilings {
             keep_needed_ceilings(&mut chosen);
         } else if !shows_disk_limit {
-            chosen.retain(|row| !matches!(row.system.as_str(), "raw" | "null"));
+            chosen.retain(|row| row.ceiling().is_none());
         }
         if options.has_baseline {
             add_baseline(&mut chosen);
@@ -312,7 +338,7 @@ fn add_blocks(
         if options.has_control {
             add_controls(&mut chosen);
         }
-        let only_raw = options.systems.iter().any(|name| name == "raw") && has_ceilings;
+        let only_raw = wants_raw && has_ceilings;
         if !chosen.is_empty() || only_raw {
             if blocks.iter().any(|block| block.workload == workload.name && block.case.key() == case.key()) {
                 return Err(format!("workload {} is listed twice; put its rows into one block", workload.name));
@@ -326,36 +352,37 @@ fn add_blocks(
 /// Adds requested systems that the profile does not list, such as a newly added one, to every block that has Kafka.
 /// Only those with Kafka's protocol can use the light client, retention, compression and consumer groups.
 fn add_custom_systems(rows: &mut Vec<RowName>, case: &Case, profile: &Profile, options: &RunOptions) {
-    let kafka = rows.iter().find(|row| row.system == "kafka" && row.variant.ends_with("tuned"));
-    let Some(kafka) = kafka.cloned() else { return };
+    let model = rows.iter().find(|row| row.system == MODEL && row.variant.ends_with("tuned"));
+    let Some(model) = model.cloned() else { return };
     for system in options.systems.iter().filter(|system| !profile.has(system)) {
-        let file = settings::read(options.systems_dir.as_deref(), system).unwrap_or_default();
-        if file.get("protocol").and_then(toml::Value::as_str) == Some("kafka") {
-            rows.push(RowName { system: system.clone(), ..kafka.clone() });
-        } else if case.kind != Kind::Sustained && case.partitions == 1 && case.usage == Usage::Plain {
-            rows.push(RowName { system: system.clone(), variant: "tuned".into(), ..kafka.clone() });
+        let folder = Folder::read(options.systems_dir.as_deref(), system);
+        if folder.is_ok_and(|folder| folder.protocol == Some(Protocol::Kafka)) {
+            rows.push(RowName { system: system.clone(), ..model.clone() });
+        } else if case.retention_bytes.is_none() && !case.needs_kafka_protocol() {
+            rows.push(RowName { system: system.clone(), variant: "tuned".into(), ..model.clone() });
         }
     }
 }
 
-/// The systems that can run as a cluster. Only drivers written in Rust can start one.
-const CLUSTERED: [&str; 4] = ["walrus", "walrus-kafka", "kafka", "kafka-java"];
+/// Returns true if the row can run on several nodes. Only drivers written in Rust can start a cluster.
+fn can_be_cluster(row: &RowName) -> bool {
+    let driver = registry::driver(&row.system);
+    driver.is_some_and(|driver| driver.deployment() == Deployment::Networked && driver.ceiling().is_none())
+}
 
 fn is_wanted(row: &RowName, case: &Case, options: &RunOptions) -> bool {
     let systems = &options.systems;
     let is_paired = options.has_baseline && has_baseline_row(row) && systems.iter().any(|name| name == "walrus");
-    let is_asked = systems.is_empty() || systems.contains(&row.system) || row.system == "raw" || is_paired;
-    let is_possible = case.nodes == 1 || CLUSTERED.contains(&row.system.as_str());
-    is_asked && is_possible && (case.systems.is_empty() || case.systems.contains(&row.system))
+    let is_asked = systems.is_empty() || systems.contains(&row.system) || row.is_raw() || is_paired;
+    is_asked && (case.nodes == 1 || can_be_cluster(row))
 }
 
 /// Removes `raw` rows that are not needed. The embedded one runs before and after the block anyway, and the networked
 /// one is only useful next to networked rows.
 fn keep_needed_ceilings(rows: &mut Vec<RowName>) {
-    let is_raw = |row: &RowName| row.system == "raw";
     let networked = |row: &RowName| row.deployment == Deployment::Networked;
-    let has_networked = rows.iter().any(|row| networked(row) && !is_raw(row));
-    rows.retain(|row| !is_raw(row) || (networked(row) && has_networked));
+    let has_networked = rows.iter().any(|row| networked(row) && !row.is_raw());
+    rows.retain(|row| !row.is_raw() || (networked(row) && has_networked));
 }
 
 /// Returns true if the row uses the broker's binary.
@@ -365,8 +392,8 @@ fn has_baseline_row(row: &RowName) -> bool {
 
 /// Appends an identical twin for each row of a system. Any difference between the two is the error of the method.
 fn add_controls(rows: &mut Vec<RowName>) {
-    let twin = |row: &RowName| RowName { variant: format!("{}-{CONTROL}", row.variant), ..row.clone() };
-    let controls: Vec<RowName> = rows.iter().filter(|row| is_system(&row.system)).map(twin).collect();
+    let twin = |row: &RowName| RowName { is_control: true, ..row.clone() };
+    let controls: Vec<RowName> = rows.iter().filter(|row| row.ceiling().is_none()).map(twin).collect();
     rows.extend(controls);
 }
 

@@ -4,10 +4,9 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use serde::Deserialize;
-use walrus_drivers::Deployment;
+use walrus_drivers::{Ceiling, Deployment, registry};
 
-use crate::plan::workload::{Case, Kind};
-use crate::results::CONTROL;
+use crate::plan::case::{Case, Kind};
 
 const TEXTS: [(&str, &str); 4] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
@@ -23,7 +22,6 @@ pub struct Profile {
     /// A one-line description.
     pub about: String,
     /// Rounds of every block. A verdict needs six, and an even number balances the order of two rows.
-    #[serde(alias = "repeats")]
     pub rounds: u32,
     /// Maximum volume of a burst in bytes. Reduced if it would reach the kernel's throttling point.
     pub burst_bytes_max: u64,
@@ -67,7 +65,7 @@ pub struct BlockTable {
     pub workload: String,
     /// Overrides the workload's rates.
     #[serde(default)]
-    pub rates_per_s: Vec<f64>,
+    pub rates_per_s: Vec<u64>,
     /// Selects the cases of these kinds. Empty means all.
     #[serde(default)]
     pub kinds: Vec<Kind>,
@@ -81,7 +79,6 @@ pub struct BlockTable {
     #[serde(default)]
     pub nodes: Vec<u32>,
     /// Overrides the profile's number of rounds.
-    #[serde(alias = "repeats")]
     pub rounds: Option<u32>,
     /// `system/variant` or `system@deployment/variant`.
     pub rows: Vec<String>,
@@ -116,17 +113,29 @@ pub struct RowName {
     pub deployment: Deployment,
     /// Keywords joined by `-`, such as `put-tuned`.
     pub variant: String,
+    /// Whether this is the twin of a row in a comparison of a system with itself.
+    pub is_control: bool,
 }
 
 impl RowName {
     /// Returns the embedded ceiling.
     pub fn raw() -> RowName {
-        RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new() }
+        RowName { system: "raw".into(), deployment: Deployment::Embedded, variant: String::new(), is_control: false }
     }
 
-    /// Returns true for the twin of a row in a comparison of a system with itself.
-    pub fn is_control(&self) -> bool {
-        self.variant.split('-').any(|word| word == CONTROL)
+    /// Returns the keywords of the variant.
+    pub fn words(&self) -> Vec<String> {
+        self.variant.split('-').filter(|word| !word.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// Returns the kind of ceiling that the row is, or `None` for a system under test.
+    pub fn ceiling(&self) -> Option<Ceiling> {
+        registry::driver(&self.system)?.ceiling()
+    }
+
+    /// Returns true for the ceiling of the hardware.
+    pub fn is_raw(&self) -> bool {
+        self.ceiling() == Some(Ceiling::Hardware)
     }
 
     /// Parses `system/variant` or `system@networked/variant`.
@@ -138,16 +147,18 @@ impl RowName {
             Some((system, "networked")) => (system, Deployment::Networked),
             Some(_) => return Err(format!("row `{text}` has an unknown deployment; use @embedded or @networked")),
         };
-        Ok(RowName { system: system.into(), deployment, variant: variant.into() })
+        Ok(RowName { system: system.into(), deployment, variant: variant.into(), is_control: false })
     }
 }
 
 /// Returns the deployment of a system whose row does not name one.
 pub(crate) fn natural_deployment(system: &str) -> Deployment {
-    match system {
-        "null" | "raw" | "rocksdb" | "upstream" | "walrus-embedded" => Deployment::Embedded,
-        _ => Deployment::Networked,
-    }
+    registry::driver(system).map_or(Deployment::Networked, |driver| driver.deployment())
+}
+
+/// Returns true if the system's server runs in a JVM, and so is slow to start and needs a warm-up.
+pub(crate) fn needs_warm_up(system: &str) -> bool {
+    registry::driver(system).is_some_and(|driver| driver.needs_warmup())
 }
 
 /// Loads the built-in profile `name`, or the file `name` if it ends in `.toml`.

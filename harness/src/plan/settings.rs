@@ -1,9 +1,9 @@
 //! Resolves a row's settings from `drivers/systems/<name>/system.toml`.
 //!
-//! A row uses `[vanilla]` if its variant contains that keyword. Otherwise it uses `[latency]` in an open loop,
+//! A row uses `[vanilla]` if its variant contains that keyword. Otherwise it uses `[latency]` if the case asks for it,
 //! `[synced]` with synced durability, and `[tuned]` for the rest. A subtable named after a keyword of the variant, such
 //! as `[tuned.batch]`, overrides its parent. `[tuned.cluster]` does so in a cluster, `[tuned.read]` in read cases,
-//! `[tuned.compaction]` and `[tuned.queue]` in those workloads, `[tuned.single]` in a queue's polls of one record, and
+//! `[tuned.compaction]` and `[tuned.queue]` in those kinds, `[tuned.single]` in a queue's polls of one record, and
 //! `[tuned.tiered]` with tiered storage.
 
 use std::path::Path;

@@ -3,12 +3,15 @@
 use std::hash::{BuildHasher, RandomState};
 
 use serde::Deserialize;
+use walrus_drivers::registry;
 use walrus_drivers::walrus::BASELINE;
 
+use super::MODEL;
+use super::profile::needs_warm_up;
 use crate::results::survival::{Crash, Event, Setting, Trial};
 
-/// Systems that are never crashed: the ceilings store nothing, and the others use a server that is already tested.
-const LEFT_OUT: [&str; 5] = ["null", "raw", "kafka-java", "walrus-kafka", BASELINE];
+/// Systems that are never crashed, because they use a server that is already tested.
+const LEFT_OUT: [&str; 3] = ["kafka-java", "walrus-kafka", BASELINE];
 /// Maximum number of nodes, over all systems, that write at the same time. Two cores sustain the load of three.
 const NODES_MAX: u32 = 3;
 /// Seconds of writing before a crash whose outcome does not depend on its time.
@@ -33,7 +36,6 @@ struct CrashTable {
     /// Whether only one node of a cluster crashes.
     #[serde(default)]
     one_node: bool,
-    #[serde(alias = "repeats")]
     rounds: Option<u32>,
 }
 
@@ -52,26 +54,31 @@ pub fn rounds(table: &Table, wanted: &[String]) -> Vec<Round> {
     for crash in &table.crash {
         let (nodes, [earliest_s, latest_s]) = (crash.nodes.unwrap_or(1), crash.after_s);
         let mut systems = crash.systems.clone();
-        if nodes == 1 && systems.iter().any(|system| system == "kafka") {
+        if nodes == 1 && systems.iter().any(|system| system == MODEL) {
             systems.extend(wanted.iter().filter(|system| !is_listed(system)).cloned());
         }
-        systems.retain(|system| (wanted.is_empty() || wanted.contains(system)) && !LEFT_OUT.contains(&system.as_str()));
+        systems.retain(|system| (wanted.is_empty() || wanted.contains(system)) && is_crashed(system));
         let together = (NODES_MAX / nodes.max(1)).max(1) as usize;
-        for repeat in 1..=crash.rounds.unwrap_or(1) {
+        for round in 1..=crash.rounds.unwrap_or(1) {
             // A fixed time would always hit the same phase of a system's fsync interval.
-            let fraction = RandomState::new().hash_one(repeat) as f64 / u64::MAX as f64;
+            let fraction = RandomState::new().hash_one(round) as f64 / u64::MAX as f64;
             let trial = Trial {
                 setting: crash.setting,
                 crash: Crash { event: crash.event, after_s: earliest_s },
                 delay_s: fraction * (latest_s - earliest_s).max(0.0),
                 nodes,
                 nodes_cut: if crash.one_node { 1 } else { nodes },
-                repeat,
+                round,
             };
             rounds.extend(systems.chunks(together).map(|systems| Round { systems: systems.to_vec(), trial }));
         }
     }
     rounds
+}
+
+fn is_crashed(system: &str) -> bool {
+    let is_ceiling = registry::driver(system).is_some_and(|driver| driver.ceiling().is_some());
+    !is_ceiling && !LEFT_OUT.contains(&system)
 }
 
 /// Removes the systems that cannot run here, and adds the control experiment: a power cut on a disk that ignores
@@ -97,13 +104,13 @@ pub fn without_power_cuts(rounds: &mut Vec<Round>) {
 }
 
 fn early(setting: Setting, event: Event) -> Trial {
-    Trial { setting, crash: Crash { event, after_s: EARLY_S }, delay_s: 0.0, nodes: 1, nodes_cut: 1, repeat: 1 }
+    Trial { setting, crash: Crash { event, after_s: EARLY_S }, delay_s: 0.0, nodes: 1, nodes_cut: 1, round: 1 }
 }
 
 /// Estimates the total duration in seconds.
 pub fn seconds(rounds: &[Round]) -> f64 {
-    // Kafka's start and restart take far longer than those of the other systems.
-    let overhead_s = |system: &String, nodes| if system == "kafka" { 13.0 + 9.0 * f64::from(nodes) } else { 1.5 };
+    // A JVM's start and restart take far longer than those of the other systems.
+    let overhead_s = |system: &String, nodes| if needs_warm_up(system) { 13.0 + 9.0 * f64::from(nodes) } else { 1.5 };
     let of = |Round { systems, trial }: &Round| {
         trial.at_s() + systems.iter().map(|system| overhead_s(system, trial.nodes)).sum::<f64>()
     };

@@ -43,7 +43,7 @@ fn sustained_writes_retain_more_than_can_be_dirty_and_last_long_enough() {
         let plan = plan(profile, &["sustained"], &["walrus-kafka"]);
         for Block { case, rows, .. } in &plan.blocks {
             assert_eq!(plan.load(case, rows.last().unwrap()).seconds, Some(seconds), "{profile}");
-            assert!(case.retention_bytes.unwrap() * case.replicas() >= THROTTLE.dirty_bytes, "{profile}");
+            assert!(case.retention_bytes.unwrap() * case.partition_replicas() >= THROTTLE.dirty_bytes, "{profile}");
         }
     }
     assert_eq!(plan("quick", &["sustained"], &["kafka"]).blocks[0].rows[0].system, "raw");
@@ -96,7 +96,7 @@ fn chosen_workloads_keep_the_order_of_the_command_line() {
 fn both_brokers_fail_over_under_librdkafka_with_the_same_settings() {
     for profile in ["smoke", "quick", "reference"] {
         let producer = |row: &RowName| {
-            let words: Vec<String> = row.variant.split('-').map(str::to_owned).collect();
+            let words = row.words();
             let mut table = settings::for_row(None, &row.system, &words, Durability::PageCache, true).unwrap();
             table.retain(|name, _| name.starts_with("producer."));
             table
@@ -119,7 +119,7 @@ fn every_row_of_the_broker_gets_a_baseline_with_the_same_client() {
     for block in with_baseline("reference", &["walrus"]).unwrap().blocks {
         for row in block.rows.iter().filter(|row| matches!(row.system.as_str(), "walrus" | "walrus-kafka")) {
             assert!(block.rows.contains(&RowName { system: BASELINE.into(), ..row.clone() }), "{row:?}");
-            let words: Vec<String> = row.variant.split('-').map(str::to_owned).collect();
+            let words = row.words();
             assert_eq!(walrus_drivers::walrus::Baseline::counterpart(&words), row.system);
         }
     }
@@ -137,7 +137,7 @@ fn a_control_has_the_same_load_and_a_broker_of_its_own() {
     assert!(plan.survival.is_empty());
     for block in &plan.blocks {
         let [row, control] = &block.rows[..] else { panic!("{:?}", block.rows) };
-        assert_eq!(*control, RowName { variant: format!("{}-control", row.variant), ..row.clone() });
+        assert_eq!(*control, RowName { is_control: true, ..row.clone() });
         assert_ne!(block.broker(row), block.broker(control));
     }
 }
@@ -196,7 +196,7 @@ fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() 
 fn the_tiered_workload_differs_from_the_local_backlog_only_in_its_bucket() {
     let plan = plan("quick", &["typical-backlog", "typical-tiered"], &["walrus-kafka", "kafka", "nisshi"]);
     let [local, tiered] = &plan.blocks[..] else { panic!("{} blocks", plan.blocks.len()) };
-    assert_eq!(Case { has_bucket: true, systems: tiered.case.systems.clone(), ..local.case.clone() }, tiered.case);
+    assert_eq!(Case { tiered: true, ..local.case.clone() }, tiered.case);
     let systems: Vec<&str> = tiered.rows.iter().map(|row| row.system.as_str()).collect();
     assert_eq!(systems, ["walrus-kafka", "kafka"], "other systems cannot be given a bucket");
     assert_ne!(local.broker(&tiered.rows[1]), tiered.broker(&tiered.rows[1]));
@@ -209,7 +209,7 @@ fn a_workload_with_a_slow_fsync_differs_in_nothing_else_and_has_a_broker_of_its_
         let slow = plan("reference", &[&format!("{name}-slow-fsync")], &[]).blocks;
         assert_eq!(usual.len(), slow.len());
         for (usual, slow) in usual.iter().zip(&slow) {
-            assert_eq!(Case { has_slow_fsync: true, ..usual.case.clone() }, slow.case);
+            assert_eq!(Case { slow_fsync: true, ..usual.case.clone() }, slow.case);
             assert_eq!(usual.rows, slow.rows);
             assert_ne!(usual.broker(&usual.rows[1]), slow.broker(&slow.rows[1]));
         }
@@ -232,9 +232,19 @@ fn every_record_that_is_compacted_lies_in_a_sealed_segment() {
     for (profile, volume) in [("smoke", 64 << 20), ("quick", 1 << 30), ("reference", 1 << 30)] {
         let plan = plan(profile, &["compaction"], &[]);
         let Block { case, rows, .. } = &plan.blocks[0];
-        let (records, bytes) = case.compacted().unwrap();
-        let written = plan.load(case, &rows[0]).payload_bytes.unwrap() / case.record_bytes.max as u64;
+        let records = case.backlog_records.unwrap();
+        let bytes = records * case.keyed_record_bytes();
+        let written = plan.load(case, &rows[0]).payload_bytes.unwrap() / case.record_bytes_max as u64;
         assert_eq!((bytes, case.retention_bytes), (volume, None));
-        assert!((written - records) * (bytes / records) > case.segment_bytes().unwrap(), "{profile}");
+        assert!((written - records) * (bytes / records) > case.segment_bytes.unwrap(), "{profile}");
     }
+}
+
+#[test]
+fn a_small_profile_shrinks_the_retention_and_keeps_its_number_of_segments() {
+    let sizes = |profile| {
+        let case = plan(profile, &["typical"], &[]).blocks.remove(0).case;
+        (case.retention_bytes.unwrap(), case.segment_bytes.unwrap())
+    };
+    assert_eq!(["reference", "smoke"].map(sizes), [(64 << 20, 8 << 20), (8 << 20, 1 << 20)]);
 }

@@ -5,7 +5,8 @@
 
 use super::line::Line;
 use super::scorecard::Scorecard;
-use super::view::{Twin, View};
+use super::view::View;
+use crate::results::csv::Twin;
 use crate::results::verdict::Verdict;
 
 /// Returns the verdict of each line about speed that ran on both builds. It is `None` for a line with a failed row or

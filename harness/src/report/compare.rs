@@ -9,8 +9,8 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use super::{provenance, text, view};
+use crate::plan::case::Kind;
 use crate::results::measure::Measure;
-use crate::results::units::human;
 use crate::results::verdict::Ratio;
 use crate::results::{Results, RowGroup, RowKey, labels};
 
@@ -79,7 +79,7 @@ fn differences(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference> {
             ratio: Ratio::of(&new, &old, measure.better())?,
         })
     };
-    let gap = (key.workload == "sustained").then_some(Measure::GapMs);
+    let gap = (key.case.kind == Kind::Sustained).then_some(Measure::GapMs);
     std::iter::once(Measure::of_case(key)).chain(gap).filter_map(compare).collect()
 }
 
@@ -87,32 +87,14 @@ fn differences(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference> {
 /// rest could contradict it.
 fn in_rounds_of<'a>(group: &RowGroup<'a>, other: &RowGroup<'_>) -> RowGroup<'a> {
     let mut common = group.clone();
-    common.rows.retain(|row| other.rows.iter().any(|partner| partner.repeat == row.repeat));
+    common.rows.retain(|row| other.rows.iter().any(|partner| partner.round == row.round));
     if common.rows.is_empty() { group.clone() } else { common }
 }
 
-/// Describes a case briefly: `scaling networked page-cache 64p 10t`.
+/// Describes a case briefly: `scaling p64-t10-b1024 networked page-cache`.
 fn work(key: &RowKey) -> String {
-    let mut text = format!(
-        "{}{} {} {} {}p {}t {}B",
-        key.workload,
-        if key.phase.is_empty() { String::new() } else { format!("-{}", key.phase) },
-        labels::deployment_name(key.deployment),
-        labels::durability_name(key.durability),
-        key.producers,
-        key.topics,
-        key.record_bytes,
-    );
-    if key.is_one_in_flight() {
-        text.push_str(" one in flight");
-    }
-    if key.nodes > 1 {
-        let _ = write!(text, " {} nodes", key.nodes);
-    }
-    if key.offered_per_s > 0 {
-        let _ = write!(text, " {}/s", human(key.offered_per_s as f64));
-    }
-    text
+    let deployment = labels::deployment_name(key.deployment);
+    format!("{} {} {deployment} {}", key.workload, key.case.key(), labels::durability_name(key.case.durability))
 }
 
 /// Labels and `env.json` paths of the machine properties that should match between two runs.

@@ -1,12 +1,13 @@
 //! Decides which charts a run gets. Every case has one, so a new workload needs no code here.
 
-use walrus_drivers::Deployment;
+use walrus_drivers::{Ceiling, Client, Deployment};
 
 use super::line::Line;
 use super::scorecard::Scorecard;
-use super::view::{self, Client, View};
+use super::view::{self, View};
 use crate::chart::overview::{Overview, Row};
 use crate::chart::{Bar, Figure, Plot, Section, Series, Strip};
+use crate::plan::case::Kind;
 use crate::results::csv::ThroughputRow;
 use crate::results::measure::Measure;
 use crate::results::stats::Better;
@@ -28,8 +29,12 @@ impl Figures {
     pub fn of(view: &View<'_>) -> Self {
         let mut all = Self { first: first(view), ..Self::default() };
         let mut cases: Vec<&RowKey> = view.cases.iter().collect();
-        let order = ["sustained", "typical", "latency", "read", "writes-burst"];
-        cases.sort_by_key(|case| order.iter().take_while(|name| !case.workload.starts_with(**name)).count());
+        cases.sort_by_key(|key| match key.case.kind {
+            Kind::Sustained => 0,
+            Kind::Saturation | Kind::Tail | Kind::Backlog => 1,
+            Kind::ReadWarm | Kind::ReadCold => 2,
+            _ => 3,
+        });
         for case in cases {
             for measure in Measure::all_of_case(case) {
                 let is_first = measure == Measure::of_case(case);
@@ -64,20 +69,20 @@ pub fn first(view: &View<'_>) -> Option<Figure> {
     let case = view.cases.iter().find(|case| case.workload == "writes-burst")?;
     let mut groups = view.systems(case);
     if groups.iter().any(|group| view.is_main(&group.key.system) && labels::rank(&group.key.system).0 > 0) {
-        groups.retain(|group| view.is_main(&group.key.system) && view.client(&group.key) != Client::Java);
+        groups.retain(|group| view.is_main(&group.key.system) && group.key.client != Client::Java);
     }
     let mut seen = Vec::new();
     groups.retain(|group| {
-        let bar = (labels::column_name(&group.key), view.client(&group.key));
+        let bar = (labels::column_name(&group.key), group.key.client);
         let is_new = !seen.contains(&bar);
         seen.push(bar);
         is_new
     });
     let mut figure = figure(view, case, &groups, Measure::RecordsPerS)?;
     figure.title = "Writes per second".to_owned();
-    let replicas = if case.replicas > 1 { format!(", {} replicas", case.replicas) } else { String::new() };
+    let replicas: String = labels::conditions(case).map(|words| format!(", {words}")).collect();
     let about = "A burst that fits in the page cache. Every acknowledged record was read back.";
-    figure.subtitle = format!("{about}\n{}{replicas}. {}", labels::load(groups[0].rows[0]), marks(&groups));
+    figure.subtitle = format!("{about}\n{}{replicas}. {}", labels::load(&case.case), marks(&groups));
     figure.subtitle += &notes(&groups, Measure::RecordsPerS);
     Some(figure)
 }
@@ -120,14 +125,17 @@ fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> String {
 /// Explains the bars and the lines across them.
 fn marks(groups: &[&RowGroup<'_>]) -> String {
     let has_range = groups.iter().any(|group| group.rows.len() > 1);
-    if has_range { format!("Median and range of {}.", view::repeats(groups)) } else { "One run.".to_owned() }
+    if has_range { format!("Median and range of {}.", view::rounds(groups)) } else { "One run.".to_owned() }
 }
 
 /// Returns the fastest `raw` row of each deployment.
 fn ceilings<'v>(view: &'v View<'_>, case: &RowKey) -> Vec<&'v RowGroup<'v>> {
     let all = view.all(case);
     let of = |deployment| {
-        let raw = all.iter().copied().filter(|group| group.key.system == "raw" && group.key.deployment == deployment);
+        let raw = all
+            .iter()
+            .copied()
+            .filter(|group| group.key.ceiling == Some(Ceiling::Hardware) && group.key.deployment == deployment);
         view::representative(raw.filter(|group| group.rows[0].is_valid()), Measure::RecordsPerS)
     };
     [Deployment::Networked, Deployment::Embedded].into_iter().filter_map(of).collect()
@@ -135,20 +143,20 @@ fn ceilings<'v>(view: &'v View<'_>, case: &RowKey) -> Vec<&'v RowGroup<'v>> {
 
 fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Measure) -> Option<Figure> {
     // `None` is the section of the ceilings.
-    let client = |group: &RowGroup<'_>| labels::is_system(&group.key.system).then(|| view.client(&group.key));
+    let client = |group: &RowGroup<'_>| group.key.ceiling.is_none().then_some(group.key.client);
     let mut groups = groups.to_vec();
     groups.sort_by_key(|group| (client(group).is_none(), client(group)));
     let sections = groups.chunk_by(|a, b| client(a) == client(b));
     let sections: Vec<Section> = sections.filter_map(|part| section(view, part, client(part[0]), measure)).collect();
     groups.retain(|group| client(group).is_some());
     let length = groups.iter().map(|group| group.rows[0].duration_s.round()).fold(0.0, f64::max);
-    let length = if case.offered_per_s > 0 { format!(", for {}", seconds(length)) } else { String::new() };
+    let length = if case.case.kind.has_rate() { format!(", for {}", seconds(length)) } else { String::new() };
     let better = if measure.better() == Better::Higher { "Higher" } else { "Lower" };
-    let (about, load, repeats) =
-        (labels::workload(&case.workload).1, labels::load(groups.first()?.rows[0]), marks(&groups));
+    let (about, load, rounds) =
+        (labels::workload(&case.workload).1, labels::load(&groups.first()?.key.case), marks(&groups));
     (!sections.is_empty()).then(|| Figure {
         title: view::title(case, measure),
-        subtitle: format!("{about}\n{load}{length}. {repeats} {better} is better.").trim().to_owned()
+        subtitle: format!("{about}\n{load}{length}. {rounds} {better} is better.").trim().to_owned()
             + &notes(&groups, measure),
         sections,
         tick: measure.tick(),
@@ -183,14 +191,16 @@ fn section(view: &View<'_>, groups: &[&RowGroup<'_>], client: Option<Client>, me
         Some(Client::Own) => "Own protocol and client".to_owned(),
         Some(Client::Embedded) => "Embedded in the client's process".to_owned(),
         Some(Client::Light) if is_shared => "Kafka protocol, same light client".to_owned(),
-        Some(client) => format!("Kafka protocol, {}{}", if is_shared { "same client: " } else { "" }, client.name()),
+        Some(client) => {
+            format!("Kafka protocol, {}{}", if is_shared { "same client: " } else { "" }, labels::client_name(client))
+        }
     };
     (!bars.is_empty()).then_some(Section { title, bars, ratio })
 }
 
 fn series(view: &View<'_>, key: &RowKey, points: Vec<(f64, f64)>) -> Series {
-    let client = Some(view.client(key)).filter(|client| *client != Client::Own && labels::is_system(&key.system));
-    let parts = [labels::column_name(key), client.map_or("", Client::name), &labels::variant_name(key)];
+    let client = Some(key.client).filter(|client| *client != Client::Own && key.ceiling.is_none());
+    let parts = [labels::column_name(key), client.map_or("", labels::client_name), &labels::variant_name(key)];
     let parts: Vec<&str> =
         parts.iter().flat_map(|part| part.split(", ")).filter(|part| !["", "tuned"].contains(part)).collect();
     Series { name: parts.join(", "), tone: view.row_tone(key), points }
@@ -200,8 +210,8 @@ fn series(view: &View<'_>, key: &RowKey, points: Vec<(f64, f64)>) -> Series {
 fn with_timeline(mut figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
     let strip = |group: &RowGroup<'_>| {
         let row = group.typical(Measure::of_case(case));
-        let gap_s = row.flag_value("gap_ms").filter(|_| row.is_valid())? / 1e3;
-        let (samples, ramp_s) = (view.results.throughput.get(&row.run_id)?, row.flag_value("ramp_s").unwrap_or(0.0));
+        let gap_s = row.gap_ms.filter(|_| row.is_valid())? / 1e3;
+        let (samples, ramp_s) = (view.results.throughput.get(&row.run_id)?, row.ramp_s.unwrap_or(0.0));
         let points = rates(samples);
         let gap = gap_start(&points, ramp_s, gap_s, row.records_per_s).map(|start_s| (start_s, gap_s));
         Some(Strip { series: series(view, &group.key, points), rate: row.records_per_s, ramp_s, gap })
@@ -209,7 +219,7 @@ fn with_timeline(mut figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
     let strips: Vec<Strip> = view.systems(case).into_iter().filter_map(strip).collect();
     let raw = view::representative(ceilings(view, case).into_iter(), Measure::RecordsPerS);
     let disk = raw.and_then(|raw| raw.spread(|row| Some(row.records_per_s))).map(|rate| ("disk limit", rate.median));
-    let limit = disk.or((case.offered_per_s > 0).then_some(("offered", case.offered_per_s as f64)));
+    let limit = disk.or(case.case.rate_per_s.map(|rate| ("offered", rate as f64)));
     if !strips.is_empty() {
         figure.subtitle += "\nThe timelines show the median run, with peaks clipped and the longest gap placed where \
             throughput was lowest.";

@@ -6,7 +6,9 @@ use std::cmp::Ordering;
 
 use super::line::Line;
 use super::scorecard::Scorecard;
-use super::view::{Twin, View};
+use super::view::View;
+use crate::results::csv::Twin;
+use crate::results::flags::Flag;
 use crate::results::labels::{self, count};
 use crate::results::stats::Spread;
 use crate::results::verdict::Verdict;
@@ -135,19 +137,21 @@ pub fn caveats(view: &View<'_>, card: &Scorecard) -> Vec<String> {
     };
     let all = [
         caveat("Possibly still warming up, so it may do better", &|group| {
-            gaining.contains(&&group.key) || group.mostly(|row| row.has_flag("not-warm") || row.has_flag("warm-up-cut"))
+            gaining.contains(&&group.key) || group.mostly(|row| row.flags.has(Flag::NotWarm))
         }),
         caveat("A fixed rate left no headroom, which inflates latency and distorts CPU use", &|group| {
             view.is_saturated(group)
         }),
         caveat("The client was the bottleneck, so the broker may be faster", &|group| {
-            group.mostly(|row| row.has_flag("client-bound"))
+            group.mostly(|row| row.flags.has(Flag::ClientBound))
         }),
         caveat("The run did not reach a steady state on the disk", &|group| {
-            group.mostly(|row| row.has_flag("fits-in-cache") || row.has_flag("time-limit") && row.has_flag("ramp_s"))
+            group.mostly(|row| {
+                row.flags.has(Flag::FitsInCache) || row.flags.has(Flag::TimeLimit) && row.ramp_s.is_some()
+            })
         }),
         caveat("Some writes were answered with an error", &|group| {
-            group.rows.iter().any(|row| row.has_flag("refused"))
+            group.rows.iter().any(|row| row.rejected_records > 0)
         }),
     ];
     all.into_iter().flatten().collect()

@@ -1,7 +1,9 @@
 //! A line of the scorecard: one measure under one load, with a value for each system and the ratio of the first two.
 
-use super::view::{self, Client, View};
-use crate::results::csv::LoadMode;
+use walrus_drivers::Client;
+
+use super::view::{self, View};
+use crate::plan::case::Kind;
 use crate::results::measure::{Measure, Reading};
 use crate::results::stats::Better;
 use crate::results::units::seconds;
@@ -60,21 +62,22 @@ impl Line {
     pub fn of(view: &View<'_>, chosen: &[Option<&RowGroup<'_>>], measure: Measure, label: &str) -> Option<Self> {
         let groups: Vec<&RowGroup<'_>> = chosen.iter().flatten().copied().collect();
         let first = groups.first()?;
-        let case = first.key.case();
+        let case = first.key.case_key();
+        let kind = case.case.kind;
         let is_like = groups.iter().all(|group| view.is_like(&first.key, &group.key));
         let cells: Vec<Option<Reading>> = chosen.iter().map(|group| view::read((*group)?, measure)).collect();
         let length = first.spread(|row| Some(row.duration_s)).map(|length| seconds(length.median.round()));
         let conditions: Vec<String> = labels::conditions(&case).filter(|words| !label.contains(words)).collect();
         let about = [
-            (case.workload == "typical" && !label.starts_with(&labels::case_title(&case)))
-                .then(|| case.workload.clone()),
-            is_like.then(|| client_name(view, &first.key)),
+            // Several workloads can supply a main line at a fixed rate, and its label does not say which one did.
+            (kind.is_end_to_end() && !label.starts_with(&labels::case_title(&case))).then(|| case.workload.clone()),
+            is_like.then(|| client_name(&first.key)),
             Some(conditions.join(", ")).filter(|words| !words.is_empty()),
             length.filter(|_| {
                 let shows_length = matches!(measure, Measure::RecordsPerS | Measure::UncompressedMbPerS);
-                !shows_length && case.workload != "compaction" && first.rows[0].duration_s >= 1.0
+                !shows_length && kind != Kind::Compaction && first.rows[0].duration_s >= 1.0
             }),
-            Some(view::repeats(&groups)),
+            Some(view::rounds(&groups)),
         ];
         let mut notes = view::notes(&groups, measure);
         notes.extend((!is_like).then_some("the clients differ"));
@@ -139,15 +142,14 @@ impl Line {
 
     pub fn category(&self) -> Category {
         let Some((measure, rows)) = &self.source else { return Category::Failures };
-        let key = &rows[0];
-        match measure {
-            _ if key.is_transactional() => Category::Transactions,
-            _ if key.queue.is_some() => Category::Queues,
-            _ if key.workload == "compaction" => Category::Compaction,
+        match (rows[0].case.kind, measure) {
+            (Kind::Transactions, _) => Category::Transactions,
+            (Kind::Queue, _) => Category::Queues,
+            (Kind::Compaction, _) => Category::Compaction,
             _ if self.is_cost() => Category::Cost,
-            _ if key.workload.starts_with("failover") => Category::Failures,
-            Measure::P99Us | Measure::QuietP99Us | Measure::GapMs => Category::Latency,
-            _ if key.load_mode == LoadMode::Read || *measure == Measure::DrainPerS => Category::Reads,
+            (Kind::Failover, _) => Category::Failures,
+            (_, Measure::P99Us | Measure::QuietP99Us | Measure::GapMs) => Category::Latency,
+            (Kind::ReadCold | Kind::ReadWarm, _) | (_, Measure::DrainPerS) => Category::Reads,
             _ => Category::Writes,
         }
     }
@@ -179,10 +181,10 @@ pub fn largest<'l>(lines: impl Iterator<Item = &'l Line>) -> Option<&'l Line> {
 }
 
 /// Names the client of a row. A system's own protocol can be used in several ways, which only the variant tells apart.
-pub fn client_name(view: &View<'_>, key: &RowKey) -> String {
-    match view.client(key) {
+pub fn client_name(key: &RowKey) -> String {
+    match key.client {
         Client::Own => labels::variant_name(key),
-        client => client.name().to_owned(),
+        client => labels::client_name(client).to_owned(),
     }
 }
 

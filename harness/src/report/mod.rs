@@ -28,6 +28,7 @@ use self::figures::Figures;
 use self::scorecard::Scorecard;
 use self::view::View;
 use crate::chart;
+use crate::results::flags::Flag;
 use crate::results::labels::{self, count};
 use crate::results::verdict::Verdict;
 use crate::results::{ReportError, Results, RowKey};
@@ -83,12 +84,12 @@ pub fn terminal(dir: &Path) -> Result<String, ReportError> {
 }
 
 /// Returns the scorecard's lines of one case for a terminal, or an empty string if it has none. `case` comes from
-/// [`RowKey::case`].
+/// [`RowKey::case_key`].
 pub fn answers(dir: &Path, case: &RowKey) -> Result<String, ReportError> {
     let results = Results::load(dir)?;
     let view = View::of(&results);
     let tables = [Scorecard::of(&view), Scorecard::of_embedded(&view)].map(|mut card| {
-        card.lines.retain(|line| line.rows().iter().any(|row| row.case() == *case));
+        card.lines.retain(|line| line.rows().iter().any(|row| row.case_key() == *case));
         text::terminal(&card)
     });
     Ok(tables.concat())
@@ -138,7 +139,7 @@ fn summary(view: &View<'_>) -> String {
 
 /// Describes the machine and the run in one line.
 fn machine_line(view: &View<'_>) -> String {
-    let is_remote = view.results.rows.iter().any(|row| row.has_flag("external"));
+    let is_remote = view.results.rows.iter().any(|row| row.flags.has(Flag::External));
     format!("{}{}", if is_remote { "Client: " } else { "" }, provenance::summary(&view.results.env))
 }
 

@@ -4,14 +4,16 @@
 //! no script.
 
 use maud::{Markup, html};
+use walrus_drivers::Client;
 
 use super::figures::Figures;
 use super::html::{document, figure, result, scorecard, table};
 use super::scorecard::Scorecard;
-use super::view::{Client, View};
+use super::view::View;
 use super::{provenance, survival};
 use crate::chart::Figure;
 use crate::results::csv::{self, SummaryRow};
+use crate::results::flags::Flags;
 use crate::results::measure::Measure;
 use crate::results::units::{human, human_us, seconds, three_digits};
 use crate::results::{ENV_FILE, Results, RowGroup, RowKey, labels};
@@ -50,7 +52,7 @@ fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup
         (result(view, card, first))
         p.muted {
             @if card.ratio_name().is_some() { (super::METHOD) " " }
-            @if card.lines.iter().any(|line| line.about.contains(Client::Light.name())) {
+            @if card.lines.iter().any(|line| line.about.contains(labels::client_name(Client::Light))) {
                 "Light client: the benchmark's own Kafka client, which needs less CPU than librdkafka. "
             }
             (card.not_measured().unwrap_or_default())
@@ -89,7 +91,7 @@ fn raw(results: &Results) -> Markup {
     let failure = |row: &SummaryRow| {
         let key = RowKey::of(row);
         let error = if row.error.is_empty() { "not verified" } else { &row.error };
-        vec![labels::case_name(&key), labels::row_name(&key), row.repeat.to_string(), error.to_owned()]
+        vec![labels::case_name(&key), labels::row_name(&key), row.round.to_string(), error.to_owned()]
     };
     let failures: Vec<Vec<String>> = results.failed().map(failure).collect();
     let (warnings, groups) = (provenance::warnings(&results.env), results.groups());
@@ -99,13 +101,13 @@ fn raw(results: &Results) -> Markup {
         }
         @if !failures.is_empty() {
             h3 #failed { "Failed rows" }
-            p.muted { "If a row lost records, its other repeats do not count either." }
-            (table("Failed rows", &["Case", "Row", "#Repeat", "Error"], &failures))
+            p.muted { "If a row lost records, its other rounds do not count either." }
+            (table("Failed rows", &["Case", "Row", "#Round", "Error"], &failures))
         }
         @if !provenance::skipped(&results.env).is_empty() { h3 #skipped { "Skipped workloads" } (skipped(results)) }
         @if !warnings.is_empty() { h3 #warnings { "Warnings" } ul { @for warning in &warnings { li { (warning) } } } }
         h3 #rows { "All verified rows" }
-        p.muted { "Medians of the rounds. docs/benchmarks.md explains the flags." }
+        p.muted { "Medians of the rounds. results/README.md explains the flags, and the other columns of summary.csv." }
         (all_rows(&groups))
         h3 { "Versions and settings" }
         (provenance::systems(&results.env))
@@ -119,7 +121,7 @@ fn raw(results: &Results) -> Markup {
 /// A column of the table of all rows: its heading, its value and its format.
 type Column = (&'static str, fn(&SummaryRow) -> Option<f64>, fn(f64) -> String);
 
-const COLUMNS: [Column; 11] = [
+const COLUMNS: [Column; 13] = [
     ("#Length", |row| Some(row.duration_s), seconds),
     ("#Records/s", |row| Some(row.records_per_s), human),
     ("#MB/s", |row| Some(row.payload_mb_per_s), three_digits),
@@ -130,7 +132,9 @@ const COLUMNS: [Column; 11] = [
     ("#Broker CPU s/M", |row| row.cpu_s_per_million_server, three_digits),
     ("#Peak MB", |row| row.peak_rss_mb, three_digits),
     ("#Written ÷ payload", |row| row.disk_bytes_per_payload_byte, three_digits),
-    ("#Duplicates", |row| Some(row.duplicates as f64), human),
+    ("#Generator late, p99", |row| row.late_p99_us, human_us),
+    ("#JIT %", |row| row.jit_pct, three_digits),
+    ("#Duplicates", |row| Some(row.duplicate_records as f64), human),
 ];
 
 fn all_rows(groups: &[RowGroup<'_>]) -> Markup {
@@ -138,11 +142,8 @@ fn all_rows(groups: &[RowGroup<'_>]) -> Markup {
         let key = &group.key;
         let names = [labels::case_name(key), labels::row_name(key), group.rows.len().to_string()];
         let values = COLUMNS.map(|(_, value, format)| group.spread(value).map_or(String::new(), |s| format(s.median)));
-        // Flags with a value come from the median repeat, and the others from any repeat.
-        let typical = group.typical(Measure::of_case(key));
-        let words = group.rows.iter().flat_map(|row| row.flags.split_whitespace()).filter(|flag| !flag.contains('='));
-        let flags: std::collections::BTreeSet<&str> = words.chain(typical.flags.split_whitespace()).collect();
-        names.into_iter().chain(values).chain([Vec::from_iter(flags).join(" ")]).collect()
+        let flags: Flags = group.rows.iter().flat_map(|row| row.flags.iter()).collect();
+        names.into_iter().chain(values).chain([flags.to_string()]).collect()
     };
     let heads = [&["Case", "Row", "#Runs"][..], &COLUMNS.map(|column| column.0), &["Flags"]].concat();
     html! { div.wide { (table("All verified rows", &heads, &groups.iter().map(cells).collect::<Vec<_>>())) } }

@@ -10,17 +10,21 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use walrus_drivers::Client;
 
+use crate::plan::case::Kind;
 use crate::report::{machines, provenance};
 use crate::results::csv::SummaryRow;
+use crate::results::flags::Flag;
 use crate::results::survival::{Event, SurvivalRow};
-use crate::results::{ReportError, Results};
+use crate::results::{ReportError, Results, RowKey, labels};
 
 /// The subdirectory of the results directory that holds the published runs.
 const MACHINES: &str = "machines";
 /// Version of the file format.
-const FORMAT: u64 = 1;
+const FORMAT: u64 = 2;
 /// The keys of `env.json` that a reader needs to judge a run.
 const WANTED: [&str; 6] = ["started_utc", "command_line", "machine", "filesystem", "versions", "settings"];
 /// Command-line options whose value is a local path or a private address.
@@ -95,7 +99,7 @@ fn without_paths(mut env: Value) -> Value {
 
 /// Serializes a run with one row per line, which keeps diffs readable.
 fn text(env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> String {
-    let rows: Vec<Map<String, Value>> = rows.iter().filter_map(|row| json!(row).as_object().cloned()).collect();
+    let rows: Vec<Map<String, Value>> = rows.iter().map(to_object).collect();
     let columns: Vec<&String> = rows.first().map(|row| row.keys().collect()).unwrap_or_default();
     let lines = rows.iter().map(|row| json!(columns.iter().map(|name| &row[*name]).collect::<Vec<_>>()).to_string());
     format!(
@@ -104,6 +108,15 @@ fn text(env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> String {
         lines.collect::<Vec<_>>().join(",\n"),
         crashes.iter().map(|crash| json!(crash).to_string()).collect::<Vec<_>>().join(",\n"),
     )
+}
+
+fn to_object(row: &SummaryRow) -> Map<String, Value> {
+    let parts = [json!(row), json!(row.case)];
+    parts.iter().filter_map(Value::as_object).flat_map(Map::clone).collect()
+}
+
+fn from_object(object: &Map<String, Value>) -> serde_json::Result<SummaryRow> {
+    Ok(SummaryRow { case: Deserialize::deserialize(object)?, ..Deserialize::deserialize(object)? })
 }
 
 fn read(file: &Path) -> Result<Results, PublishError> {
@@ -117,11 +130,9 @@ fn read(file: &Path) -> Result<Results, PublishError> {
     let columns: Vec<String> = serde_json::from_value(value["columns"].clone()).map_err(not_json)?;
     let rows: Vec<Vec<Value>> = serde_json::from_value(value["rows"].clone()).map_err(not_json)?;
     let rows = rows.into_iter().map(|row| columns.iter().cloned().zip(row).collect::<Map<String, Value>>());
-    let rows = rows.map(|row| serde_json::from_value(Value::Object(row)));
+    let rows = rows.map(|row| from_object(&row));
     let rows = rows.collect::<Result<Vec<SummaryRow>, _>>().map_err(not_json)?;
-    // The earliest published files have no crash tests.
-    let survival: Option<Vec<SurvivalRow>> = serde_json::from_value(value["survival"].clone()).map_err(not_json)?;
-    let survival = survival.unwrap_or_default();
+    let survival: Vec<SurvivalRow> = serde_json::from_value(value["survival"].clone()).map_err(not_json)?;
     validate(file, &value["env"], &rows, &survival)?;
     let (throughput, latency) = Default::default();
     Ok(Results { survival, dir: file.to_owned(), rows, throughput, latency, env: value["env"].clone() })
@@ -163,21 +174,23 @@ fn lacks_control(crashes: &[SurvivalRow]) -> bool {
 }
 
 /// Returns a problem for each system, durability and node count of which no run was verified after SIGKILL. One run is
-/// enough, because a warm broker stays up between rows. Failover rows are exempt, because every repeat kills a leader.
+/// enough, because a warm broker stays up between rows. Failover rows are exempt, because every round kills a leader.
 fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
     let mut killed = BTreeMap::new();
-    let counted = rows
-        .iter()
-        .filter(|row| (row.is_valid() || row.is_disproved()) && !row.is_ceiling() && !row.has_flag("external"));
-    for row in counted.filter(|row| !row.workload.starts_with("failover")) {
-        // The Java client shares its broker with the other rows of Kafka.
-        let system = row.system.trim_end_matches("-java");
-        let entry = killed.entry((system, row.durability, row.nodes)).or_insert((row.row_name(), false));
+    let counted = rows.iter().filter(|row| {
+        (row.is_valid() || row.is_disproved()) && row.ceiling.is_none() && !row.flags.has(Flag::External)
+    });
+    for row in counted.filter(|row| row.case.kind != Kind::Failover) {
+        // The rows of all Kafka clients can share a broker.
+        let broker = (labels::system_name(&row.system), row.deployment, row.client == Client::Own);
+        let entry = killed.entry((broker, row.case.durability, row.case.nodes)).or_insert((row, false));
         // Rows that violated their guarantees are already excluded and have an error.
-        entry.1 |= row.has_flag("killed") || row.is_disproved();
+        entry.1 |= row.flags.has(Flag::Killed) || row.is_disproved();
     }
     let never = killed.into_values().filter(|(_, killed)| !killed);
-    never.map(|(name, _)| format!("{name}: no repeat was verified after SIGKILL")).collect()
+    let problem =
+        |key| format!("{}, {}: no round was verified after SIGKILL", labels::case_name(&key), labels::row_name(&key));
+    never.map(|(row, _)| problem(RowKey::of(row))).collect()
 }
 
 #[cfg(test)]
@@ -186,7 +199,8 @@ mod tests {
     use walrus_drivers::Deployment;
 
     use super::*;
-    use crate::results::fixture::{Fixture, plain_row};
+    use crate::results::fixture::{Fixture, plain_row, tail_row};
+    use crate::results::flags::Flags;
     use crate::results::survival;
     use crate::results::survival::{Crash, Setting};
 
@@ -204,9 +218,8 @@ mod tests {
         let mut fixture = Fixture::default();
         for (system, variant) in [("walrus", "put-tuned"), ("kafka", "tuned")] {
             fixture.add(&plain_row("writes-burst", system, variant, 1e6), |row| {
-                row.run_id = format!("writes-burst.{system}-n.{variant}.r{}", row.repeat);
                 row.records_acked = (row.records_per_s * row.duration_s) as u64;
-                row.flags = if row.repeat == 3 { "killed".into() } else { String::new() };
+                row.flags = (row.round == 3).then_some(Flag::Killed).into_iter().collect();
                 change(row);
             });
         }
@@ -233,27 +246,28 @@ mod tests {
 
     #[test]
     fn of_the_rates_of_one_row_only_the_highest_must_be_killed() {
-        let with_highest = |flags: &str| {
+        let with_highest = |flag: Option<Flag>| {
             let mut fixture = Fixture::default();
-            for (rate, flags) in [(1000.0, ""), (200_000.0, flags)] {
-                fixture.add(&plain_row("everyday", "kafka", "tuned", rate), |row| {
-                    row.run_id = format!("everyday.p10-t10-b1024-{rate}ps.kafka-n.tuned.r{}", row.repeat);
+            for (rate, flag) in [(1000.0, None), (200_000.0, flag)] {
+                fixture.add(&tail_row("latency", "kafka", "tuned", rate, 1.0), |row| {
                     row.records_acked = (row.records_per_s * row.duration_s) as u64;
-                    row.flags = flags.to_owned();
+                    row.flags = flag.into_iter().collect();
                 });
             }
             publish(saved(&fixture).path(), tempfile::tempdir().unwrap().path())
         };
-        assert!(with_highest("killed").is_ok());
-        let rejected = with_highest("").unwrap_err().to_string();
-        assert!(rejected.contains("everyday.p10-t10-b1024-open.kafka-n.tuned: no repeat"), "{rejected}");
+        assert!(with_highest(Some(Flag::Killed)).is_ok());
+        let rejected = with_highest(None).unwrap_err().to_string();
+        assert!(rejected.contains("1,000 records/s, kafka/tuned: no round"), "{rejected}");
     }
 
     #[test]
     fn the_java_client_needs_no_kill_of_its_own() {
         let run = run(|row| {
             if row.system == "walrus" {
-                (row.system, row.flags) = ("kafka-java".into(), String::new());
+                row.system = "kafka-java".into();
+                row.client = Client::Java;
+                row.flags = Flags::default();
             }
         });
         publish(run.path(), tempfile::tempdir().unwrap().path()).unwrap();
@@ -266,11 +280,12 @@ mod tests {
             publish(run(change).path(), results.path()).unwrap_err().to_string()
         };
         assert!(rejected(|row| row.verified = false).contains("not verified"));
-        assert!(rejected(|row| row.flags.clear()).contains("after SIGKILL"));
+        assert!(rejected(|row| row.flags = Flags::default()).contains("after SIGKILL"));
         assert!(rejected(|row| row.records_per_s *= 2.0).contains("inconsistent"));
         let honest = run(|row| {
-            if row.repeat == 3 && row.system == "kafka" {
-                (row.error, row.flags) = ("records are missing".into(), "killed disproved".into());
+            if row.round == 3 && row.system == "kafka" {
+                row.error = "records are missing".into();
+                row.flags.add(Flag::Disproved);
             }
         });
         assert!(

@@ -11,14 +11,14 @@
 
 use std::collections::HashSet;
 
-use walrus_drivers::Deployment;
-use walrus_drivers::walrus::BASELINE;
+use walrus_drivers::{Client, Deployment};
 
 use super::line::{self, Line};
 use super::survival;
-use super::view::{self, Client, Twin, View};
+use super::view::{self, View};
 use crate::chart::Tone;
-use crate::results::csv::LoadMode;
+use crate::plan::case::Kind;
+use crate::results::csv::Twin;
 use crate::results::measure::Measure;
 use crate::results::verdict::Verdict;
 use crate::results::{RowGroup, RowKey, labels};
@@ -28,7 +28,7 @@ const COLUMNS_MAX: usize = 4;
 /// Up to this many lines, the overview has all of them.
 const OVERVIEW_LINES: usize = 20;
 /// The workloads that can supply a line at a fixed rate, in order of preference.
-const FIXED_RATE: &[&str] = &["typical", "latency", "everyday"];
+const FIXED_RATE: &[&str] = &["typical", "latency"];
 /// The README shows this many losses in speed.
 const LOSSES_MAX: usize = 3;
 /// The README's first lines. They are fixed, so that a line stays when Walrus loses it.
@@ -41,27 +41,23 @@ const HEADLINES: [&str; 6] = [
     "Restart after a crash",
 ];
 
-/// A line's label, the workloads that can supply it, the cases that qualify, and the measure.
-type Source = (&'static str, &'static [&'static str], fn(&RowKey) -> bool, Measure);
+/// A line's label, the workloads that can supply it, the kind of case, and the measure.
+type Source = (&'static str, &'static [&'static str], Kind, Measure);
 
 /// The lines that come first, and that the overview does not fold. Those of the crash tests follow them.
 const MAIN: [Source; 11] = [
-    ("Burst writes", &["writes-burst"], is_closed, Measure::RecordsPerS),
-    ("Sustained writes", &["sustained"], is_closed, Measure::RecordsPerS),
-    ("Typical workload at full speed", &["typical"], is_closed, Measure::RecordsPerS),
-    ("Replicated burst", &["cluster"], is_closed, Measure::RecordsPerS),
-    ("Reads from the page cache", &["read"], |case| case.phase == "warm", Measure::RecordsPerS),
-    ("Reads from the disk", &["read"], |case| case.phase == "cold", Measure::RecordsPerS),
-    ("End-to-end p99 latency", FIXED_RATE, |case| case.load_mode == LoadMode::Tail, Measure::P99Us),
-    ("Longest gap at full speed", &["sustained"], is_closed, Measure::GapMs),
-    ("Broker CPU at a fixed rate", FIXED_RATE, |case| case.offered_per_s > 0, Measure::ServerCores),
-    ("Peak memory", FIXED_RATE, |case| case.offered_per_s > 0, Measure::MemoryMb),
-    ("Failover time", &["failover"], |_| true, Measure::GapMs),
+    ("Burst writes", &["writes-burst"], Kind::Burst, Measure::RecordsPerS),
+    ("Sustained writes", &["sustained"], Kind::Sustained, Measure::RecordsPerS),
+    ("Typical workload at full speed", &["typical"], Kind::Saturation, Measure::RecordsPerS),
+    ("Replicated burst", &["cluster"], Kind::Burst, Measure::RecordsPerS),
+    ("Reads from the page cache", &["read"], Kind::ReadWarm, Measure::RecordsPerS),
+    ("Reads from the disk", &["read"], Kind::ReadCold, Measure::RecordsPerS),
+    ("End-to-end p99 latency", FIXED_RATE, Kind::Tail, Measure::P99Us),
+    ("Longest gap at full speed", &["sustained"], Kind::Sustained, Measure::GapMs),
+    ("Broker CPU at a fixed rate", FIXED_RATE, Kind::Tail, Measure::ServerCores),
+    ("Peak memory", FIXED_RATE, Kind::Tail, Measure::MemoryMb),
+    ("Failover time", &["failover"], Kind::Failover, Measure::GapMs),
 ];
-
-fn is_closed(case: &RowKey) -> bool {
-    case.load_mode == LoadMode::Closed
-}
 
 /// The row that each column contributes to a line.
 type Chosen<'v> = Vec<Option<&'v RowGroup<'v>>>;
@@ -98,14 +94,14 @@ impl Scorecard {
     /// Builds the scorecard: the main lines, the other losses, and then the rest.
     pub fn of(view: &View<'_>) -> Self {
         let mut card = Self::empty(view);
-        for (label, workloads, qualifies, measure) in MAIN {
+        for (label, workloads, kind, measure) in MAIN {
             let of_workload = |workload: &&str| {
                 let mut cases: Vec<&RowKey> =
-                    view.cases.iter().filter(|case| case.workload == *workload && qualifies(case)).collect();
+                    view.cases.iter().filter(|key| key.workload == *workload && key.case.kind == kind).collect();
                 // Prefer the fewest replicas, and then the highest rate at which no system is saturated.
-                cases.sort_by_key(|case| {
-                    let is_saturated = card.choose(view, case, measure).iter().flatten().any(|g| view.is_saturated(g));
-                    (case.replicas, is_saturated, std::cmp::Reverse(case.offered_per_s))
+                cases.sort_by_key(|key| {
+                    let is_saturated = card.choose(view, key, measure).iter().flatten().any(|g| view.is_saturated(g));
+                    (key.case.replicas, is_saturated, std::cmp::Reverse(key.case.rate_per_s))
                 });
                 cases.into_iter().find_map(|case| Line::of(view, &card.choose(view, case, measure), measure, label))
             };
@@ -160,7 +156,7 @@ impl Scorecard {
         let title = view::title(case, measure);
         let shared = view.systems(case).into_iter().filter_map(|model| {
             let chosen = self.best(view, case, measure, |key| view.is_like(&model.key, key));
-            let label = format!("{title} ({})", line::client_name(view, &model.key));
+            let label = format!("{title} ({})", line::client_name(&model.key));
             Line::of(view, &chosen, measure, &label).filter(|_| filled(&chosen) > 1)
         });
         Line::of(view, &self.choose(view, case, measure), measure, &title).into_iter().chain(shared).collect()
@@ -217,7 +213,7 @@ impl Scorecard {
     /// Builds a table of one kind of measure, with a line for each case.
     pub fn of_all_cases(view: &View<'_>, measure: fn(&RowKey) -> Measure) -> Self {
         let mut card = Self::empty(view);
-        let cases = view.cases.iter().filter(|case| !case.workload.starts_with("failover"));
+        let cases = view.cases.iter().filter(|key| key.case.kind != Kind::Failover);
         let of_case =
             |case| Line::of(view, &card.choose(view, case, measure(case)), measure(case), &labels::case_title(case));
         card.lines = cases.filter_map(of_case).collect();
@@ -239,8 +235,7 @@ impl Scorecard {
     fn choose<'v>(&self, view: &'v View<'_>, case: &RowKey, measure: Measure) -> Chosen<'v> {
         let like = |model: &RowGroup<'_>| self.best(view, case, measure, |key| view.is_like(&model.key, key));
         let options = view.systems(case).into_iter().map(|model| (model, like(model)));
-        let fullest =
-            options.min_by_key(|(model, row)| (usize::MAX - filled(row), view.client(&model.key) != Client::Light));
+        let fullest = options.min_by_key(|(model, row)| (usize::MAX - filled(row), model.key.client != Client::Light));
         let any = self.best(view, case, measure, |_| true);
         match fullest {
             Some((_, row)) if filled(&row) >= self.columns.len().min(2) => row,
@@ -297,12 +292,10 @@ impl Scorecard {
 /// Returns the systems of a deployment: Walrus, Kafka, RocksDB and external clusters, or all if that leaves nothing to
 /// compare.
 fn columns(view: &View<'_>, deployment: Deployment) -> Vec<Column> {
-    let rows = view.results.rows.iter().map(|row| (row.system.as_str(), row.deployment));
+    let under_test = view.results.rows.iter().filter(|row| row.ceiling.is_none() && row.twin != Some(Twin::Baseline));
+    let rows = under_test.map(|row| (row.system.as_str(), row.deployment));
     let all = rows.chain(view.results.survival.iter().map(|row| (row.system.as_str(), row.deployment)));
-    let mut systems: Vec<&str> = all
-        .filter(|one| one.1 == deployment && labels::is_system(one.0) && one.0 != BASELINE)
-        .map(|one| one.0)
-        .collect();
+    let mut systems: Vec<&str> = all.filter(|one| one.1 == deployment).map(|one| one.0).collect();
     systems.sort_by_key(|system| labels::rank(system));
     systems.dedup_by_key(|system| labels::system_name(system));
     if systems.iter().filter(|system| view.is_main(system)).count() >= 2 {
@@ -311,7 +304,7 @@ fn columns(view: &View<'_>, deployment: Deployment) -> Vec<Column> {
     let column = |system| Column { name: labels::system_name(system).into(), tone: view.tone(system), deployment };
     let mut columns: Vec<Column> = systems.into_iter().map(column).collect();
     let mut keys = view.groups.iter().map(|group| &group.key);
-    if let Some(twin) = keys.find(|key| key.deployment == deployment && Twin::of(key).is_some()) {
+    if let Some(twin) = keys.find(|key| key.deployment == deployment && key.twin.is_some()) {
         let column = Column { name: labels::column_name(twin).into(), tone: view.row_tone(twin), deployment };
         columns.insert(columns.len().min(1), column);
     }

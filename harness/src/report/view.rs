@@ -1,63 +1,25 @@
 //! A run as the report sees it: which rows belong to a case, which client drove them, and what qualifies their values.
 
-use walrus_drivers::Deployment;
-use walrus_drivers::walrus::{BASELINE, Baseline};
+use walrus_drivers::Client;
 
 use crate::chart::Tone;
-use crate::results::csv::{LoadMode, SummaryRow};
+use crate::plan::case::Kind;
+use crate::results::csv::{SummaryRow, Twin};
+use crate::results::flags::Flag;
 use crate::results::measure::{Measure, Reading};
 use crate::results::stats::Better;
 use crate::results::units::{human_us, thousands};
-use crate::results::{CONTROL, Results, RowGroup, RowKey, labels};
+use crate::results::{Results, RowGroup, RowKey, labels};
 
 /// A fixed-rate row is saturated if it uses more than this share of the machine's cores.
 const CORES_SHARE_MAX: f64 = 0.95;
 /// It is also saturated if it achieves less than this share of its rate.
 const RATE_SHARE_MIN: f64 = 0.9;
 
-/// The client that drove a row, in display order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Client {
-    /// A client for the system's own protocol, which no other system shares.
-    Own,
-    Light,
-    Librdkafka,
-    Java,
-    /// The system is a library in the load generator's process.
-    Embedded,
-}
-
-impl Client {
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Own => "own protocol",
-            Self::Light => "light client",
-            Self::Librdkafka => "librdkafka",
-            Self::Java => "Java client",
-            Self::Embedded => "embedded",
-        }
-    }
-}
-
-/// A second row that runs beside each row of a system, and takes the place of the competitor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Twin {
-    /// Another build of the broker.
-    Baseline,
-    /// The same system once more, which shows how often chance gives a verdict.
-    Control,
-}
-
-impl Twin {
-    pub fn of(key: &RowKey) -> Option<Self> {
-        if key.system == BASELINE { Some(Self::Baseline) } else { key.has(CONTROL).then_some(Self::Control) }
-    }
-}
-
 /// The measurements of a run.
 pub struct View<'a> {
     pub results: &'a Results,
-    /// The valid measurements, and a group of failed rows for each measurement that has no valid repeat. Sorted by
+    /// The valid measurements, and a group of failed rows for each measurement that has no valid round. Sorted by
     /// system, with each system's ordinary tuned variant first.
     pub groups: Vec<RowGroup<'a>>,
     /// One key for each case, in the order in which they ran.
@@ -76,27 +38,34 @@ impl<'a> View<'a> {
             }
         }
         let mut cases = Vec::new();
-        for case in groups.iter().filter(|group| labels::is_system(&group.key.system)).map(|group| group.key.case()) {
+        for case in groups.iter().filter(|group| group.key.ceiling.is_none()).map(|group| group.key.case_key()) {
             if !cases.contains(&case) {
                 cases.push(case);
             }
         }
         groups.sort_by_cached_key(|RowGroup { key, .. }| {
             let (place, name) = labels::rank(&key.system);
-            (place, name.to_owned(), !key.has("tuned"), key.has("put") == (key.system == "rocksdb"), key.variant.len())
+            (
+                place,
+                name.to_owned(),
+                !key.has("tuned"),
+                key.has("put") == (key.system == "rocksdb"),
+                key.variant.len(),
+                key.twin.is_some(),
+            )
         });
-        let twin = groups.iter().find_map(|group| Twin::of(&group.key));
+        let twin = groups.iter().find_map(|group| group.key.twin);
         Self { results, groups, cases, twin }
     }
 
     /// Returns the measurements of a case, including the ceilings.
     pub fn all(&self, case: &RowKey) -> Vec<&RowGroup<'a>> {
-        self.groups.iter().filter(|group| group.key.case() == *case).collect()
+        self.groups.iter().filter(|group| group.key.case_key() == *case).collect()
     }
 
     /// Returns the measurements of the systems under test in a case.
     pub fn systems(&self, case: &RowKey) -> Vec<&RowGroup<'a>> {
-        self.all(case).into_iter().filter(|group| labels::is_system(&group.key.system)).collect()
+        self.all(case).into_iter().filter(|group| group.key.ceiling.is_none()).collect()
     }
 
     /// Returns true for the systems that the overview is about.
@@ -105,31 +74,21 @@ impl<'a> View<'a> {
     }
 
     pub fn is_external(&self, system: &str) -> bool {
-        self.results.rows.iter().any(|row| row.system == system && row.has_flag("external"))
+        self.results.rows.iter().any(|row| row.system == system && row.flags.has(Flag::External))
     }
 
-    pub fn client(&self, key: &RowKey) -> Client {
-        // A system from a settings file speaks Kafka's protocol if it has settings for Kafka's producer.
-        let has_producer = || self.results.env["settings"][&key.system].to_string().contains("\"producer.");
-        let words: Vec<String> = key.variant.split('-').map(str::to_owned).collect();
-        match if key.system == BASELINE { Baseline::counterpart(&words) } else { &key.system } {
-            _ if key.deployment == Deployment::Embedded => Client::Embedded,
-            _ if key.has("light") => Client::Light,
-            "kafka-java" => Client::Java,
-            "kafka" | "walrus-kafka" => Client::Librdkafka,
-            system if self.is_external(system) || has_producer() => Client::Librdkafka,
-            _ => Client::Own,
-        }
+    fn is_ceiling(&self, system: &str) -> bool {
+        self.results.rows.iter().any(|row| row.system == system && row.ceiling.is_some())
     }
 
     /// Returns true if two rows of a case were driven by the same client with the same settings.
     pub fn is_like(&self, a: &RowKey, b: &RowKey) -> bool {
         // `raft` chooses the node that a failover kills, and changes nothing in the client.
         let settings = |key: &RowKey| key.variant.replace("raft-", "");
-        match (self.client(a), self.client(b)) {
+        match (a.client, b.client) {
             (Client::Embedded, Client::Embedded) if self.twin != Some(Twin::Control) => true,
             // A row is compared with its own twin, and not with the twin of a faster variant.
-            (first, second) if self.twin.is_some() => first == second && without_control(a).eq(without_control(b)),
+            (first, second) if self.twin.is_some() => first == second && a.variant == b.variant,
             (Client::Own, Client::Own) => a.system == b.system,
             (first, second) => first == second && settings(a) == settings(b),
         }
@@ -137,40 +96,36 @@ impl<'a> View<'a> {
 
     /// Returns the colour of a row.
     pub fn row_tone(&self, key: &RowKey) -> Tone {
-        if Twin::of(key).is_some() { Tone::LIMIT } else { self.tone(&key.system) }
+        if key.twin.is_some() { Tone::LIMIT } else { self.tone(&key.system) }
     }
 
     /// Returns the colour of a system.
     pub fn tone(&self, system: &str) -> Tone {
         let rows = self.results.rows.iter().map(|row| row.system.as_str());
         let mut others: Vec<&str> = rows.chain(self.results.survival.iter().map(|row| row.system.as_str())).collect();
-        others.retain(|other| labels::rank(other).0 == 3 && labels::is_system(other) && *other < system);
         others.sort_unstable();
         others.dedup();
+        others.retain(|other| *other < system && labels::rank(other).0 == 3 && !self.is_ceiling(other));
         match labels::rank(system) {
-            _ if !labels::is_system(system) => Tone::LIMIT,
+            _ if self.is_ceiling(system) => Tone::LIMIT,
             (place @ ..3, _) => Tone::MAIN[place],
             _ => Tone::OTHERS[others.len() % Tone::OTHERS.len()],
         }
     }
 
-    /// Returns true if a fixed rate was too much for the machine or the system in most rounds. Older runs lack the
-    /// flag, so the row's figures count too.
+    /// Returns true if a fixed rate was too much for the machine or the system in most rounds. The flag does not
+    /// cover a system that falls behind, so the row's figures count too.
     pub fn is_saturated(&self, group: &RowGroup<'_>) -> bool {
         let cores = self.results.env["machine"]["cores"].as_f64().unwrap_or(f64::MAX);
         let is_overloaded = |row: &SummaryRow| {
             let cpu_s = row.cpu_s_per_million_client.unwrap_or(0.0) + row.cpu_s_per_million_server.unwrap_or(0.0);
-            row.offered_per_s.is_some_and(|offered| {
-                row.records_per_s < RATE_SHARE_MIN * offered
+            row.case.rate_per_s.is_some_and(|offered| {
+                row.records_per_s < RATE_SHARE_MIN * offered as f64
                     || cpu_s * row.records_per_s / 1e6 > CORES_SHARE_MAX * cores
             })
         };
-        group.mostly(|row| row.is_valid() && (row.has_flag("saturated") || is_overloaded(row)))
+        group.mostly(|row| row.is_valid() && (row.flags.has(Flag::Saturated) || is_overloaded(row)))
     }
-}
-
-fn without_control(key: &RowKey) -> impl Iterator<Item = &str> {
-    key.variant.split('-').filter(|word| !["", CONTROL].contains(word))
 }
 
 /// Returns the value of a measure, or `None` if the row does not have it.
@@ -178,7 +133,7 @@ pub fn read(group: &RowGroup<'_>, measure: Measure) -> Option<Reading> {
     if !group.rows[0].is_valid() {
         return Some(Reading::failed());
     }
-    let reading = Reading::of(group.repeats(|row| measure.of(row)), |median| measure.format(median))?;
+    let reading = Reading::of(group.rounds(|row| measure.of(row)), |median| measure.format(median))?;
     let median = |value: fn(&SummaryRow) -> Option<f64>, format: fn(f64) -> String| {
         group.spread(value).map_or("–".to_owned(), |spread| format(spread.median))
     };
@@ -198,7 +153,7 @@ pub fn read(group: &RowGroup<'_>, measure: Measure) -> Option<Reading> {
             format!("{} MB in {length}", median(|row| Some(row.payload_bytes_total as f64 / 1e6), thousands))
         }
         Measure::AddedMemoryMb => format!("{} MB in all", median(|row| row.peak_rss_mb, thousands)),
-        Measure::SizeAfterMb => format!("{} MB before", median(|row| row.flag_value("size_before_mb"), thousands)),
+        Measure::SizeAfterMb => format!("{} MB before", median(|row| row.size_before_mb, thousands)),
         _ => String::new(),
     };
     Some(Reading { detail, ..reading })
@@ -209,13 +164,13 @@ pub fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> Vec<&'static str> {
     let keys = |name: &'static str| {
         groups.iter().map(|group| &group.key).filter(move |key| labels::system_name(&key.system) == name)
     };
-    let Some(case) = keys("Walrus").next() else { return Vec::new() };
+    let Some(RowKey { case, .. }) = keys("Walrus").next() else { return Vec::new() };
     let of_kafka = [
         (measure == Measure::MemoryMb, "Kafka's Java heap is a setting"),
         (measure == Measure::AddedMemoryMb, "Kafka reserves 128 MiB for it at startup"),
-        (case.is_transactional() && !measure.is_size(), "only Walrus fsyncs each commit"),
+        (case.kind == Kind::Transactions && !measure.is_size(), "only Walrus fsyncs each commit"),
         (
-            measure == Measure::CommitsPerS && case.phase.is_empty(),
+            measure == Measure::CommitsPerS && case.transactional_ids == Some(1),
             "librdkafka backs off 20 ms while Kafka writes markers",
         ),
         (keys("Kafka").any(|key| key.has("session")), "Kafka's session is cut from 9 s to 1 s"),
@@ -231,7 +186,7 @@ pub fn representative<'g, 'a>(
 ) -> Option<&'g RowGroup<'a>> {
     let score = |group: &RowGroup<'_>| {
         let key = &group.key;
-        let shows_worst = key.workload.starts_with("failover") && labels::system_name(&key.system) == "Walrus";
+        let shows_worst = key.case.kind == Kind::Failover && labels::system_name(&key.system) == "Walrus";
         let sign = if (measure.better() == Better::Higher) == shows_worst { -1.0 } else { 1.0 };
         let spread = group.spread(|row| measure.of(row).filter(|_| row.is_valid()));
         spread.map_or(f64::MIN, |spread| sign * spread.median)
@@ -240,7 +195,8 @@ pub fn representative<'g, 'a>(
 }
 
 /// Names a measure of a case, for its chart and its scorecard line: `Sustained writes: CPU time`.
-pub fn title(case: &RowKey, measure: Measure) -> String {
+pub fn title(key: &RowKey, measure: Measure) -> String {
+    let kind = key.case.kind;
     let what = match measure {
         Measure::RecordsPerS | Measure::UncompressedMbPerS | Measure::CommitsPerS | Measure::CompactedMbPerS => "",
         Measure::CompactedMbPerCpuS => " per CPU second of the broker",
@@ -248,20 +204,20 @@ pub fn title(case: &RowKey, measure: Measure) -> String {
         Measure::AddedMemoryMb => ": added memory",
         Measure::SizeAfterMb => ": size afterwards",
         Measure::DrainPerS => ": drain rate",
-        Measure::P99Us if case.load_mode == LoadMode::Tail => ": p99 end to end",
-        Measure::P99Us if case.is_transactional() => ": p99 of a commit",
+        Measure::P99Us if kind.is_end_to_end() => ": p99 end to end",
+        Measure::P99Us if kind == Kind::Transactions => ": p99 of a commit",
         Measure::P99Us => ": p99 to the acknowledgement",
         Measure::QuietP99Us => ": p99 of a quiet topic beside them",
-        Measure::GapMs if case.workload.starts_with("failover") => ": time without writes",
+        Measure::GapMs if kind == Kind::Failover => ": time without writes",
         Measure::GapMs => ": longest gap between acknowledgements",
         Measure::ServerCores | Measure::CpuPerMillion => ": CPU time",
         Measure::MemoryMb => ": peak memory",
     };
-    labels::case_name(case) + what
+    labels::case_name(key) + what
 }
 
-/// Describes the number of repeats: `1 run`, `2 to 3 runs`.
-pub fn repeats(groups: &[&RowGroup<'_>]) -> String {
+/// Describes the number of rounds: `1 run`, `2 to 3 runs`.
+pub fn rounds(groups: &[&RowGroup<'_>]) -> String {
     let counts = || groups.iter().filter(|group| group.rows[0].is_valid()).map(|group| group.rows.len());
     match (counts().min().unwrap_or(1), counts().max().unwrap_or(1)) {
         (min, max) if min == max => labels::count(max, "run"),

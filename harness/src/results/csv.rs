@@ -9,14 +9,18 @@
 //!              env.json          the machine and versions    provenance.rs
 //! ```
 //!
-//! Rows are fsynced as they are written, so an interrupted run keeps its measurements.
+//! `results/README.md` lists the columns. Rows are fsynced as they are written, so an interrupted run keeps its
+//! measurements.
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use walrus_drivers::{Deployment, Durability};
+use walrus_drivers::{Ceiling, Client, Deployment};
+
+use super::flags::{Flag, Flags};
+use crate::plan::case::Case;
 
 /// An error while reading or writing a CSV file.
 #[derive(Debug, thiserror::Error)]
@@ -30,150 +34,150 @@ pub enum CsvError {
     },
 }
 
-/// How records are offered to the system.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+/// A second row that runs beside each row of a system, and takes the place of the competitor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum LoadMode {
-    /// The next record is sent as soon as the window allows.
-    Closed,
-    /// Records are sent on a fixed schedule, regardless of how the system responds.
-    Open,
-    /// Previously written records are read back.
-    Read,
-    /// Records are sent on a fixed schedule while consumers follow the end of the log.
-    Tail,
+pub enum Twin {
+    /// Another build of the broker.
+    Baseline,
+    /// The same system once more, which shows how often chance gives a verdict.
+    Control,
 }
 
-/// A row of `summary.csv`: one run of one row of the plan. Metrics that do not apply are empty.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// A row of `summary.csv`: one run of one row of the plan. Measurements that do not apply are empty.
+///
+/// The `csv` crate cannot flatten a struct, so [`SummaryRow::columns`] and [`read_summary`] add the case's columns.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct SummaryRow {
-    /// Unique within the results directory. Joins this file with the throughput and latency files.
+    /// Unique within the results directory. Joins this file with the throughput and latency files, and means nothing.
     pub run_id: String,
     /// Name of the workload (`writes-burst`, `latency` …).
     pub workload: String,
-    /// Name of the system (`walrus`, `kafka` …; `raw` and `null` are the ceilings).
+    /// Name of the system (`walrus`, `kafka` …).
     pub system: String,
     /// Keywords joined by `-`, such as `put-tuned` or `batch-vanilla`.
     pub variant: String,
     pub deployment: Deployment,
-    /// The durability that an acknowledgement guarantees.
-    #[serde(rename = "tier")]
-    pub durability: Durability,
-    /// Number of concurrent producers.
-    pub producers: u32,
-    pub topics: u32,
-    /// Mean record size in bytes.
-    pub record_bytes_mean: f64,
-    /// Limit on unacknowledged data per producer: `1` for one record, or a size such as `4MiB`.
-    pub in_flight: String,
-    /// Number of the repeat, from 1.
-    pub repeat: u32,
+    pub client: Client,
+    pub ceiling: Option<Ceiling>,
+    pub twin: Option<Twin>,
+    /// Number of the round, from 1.
+    pub round: u32,
+    /// Whether reading the records back confirmed the producer's guarantees.
+    pub verified: bool,
+    /// Why the row failed; empty if it did not.
+    pub error: String,
+    pub flags: Flags,
+
     /// Measured seconds: first send (or end of the ramp) to last ack.
     pub duration_s: f64,
     /// Acknowledged records (read workloads: records read).
     pub records_acked: u64,
+    /// Their payload bytes.
+    pub payload_bytes_total: u64,
     /// `records_acked / duration_s`.
     pub records_per_s: f64,
     /// Acknowledged payload in MB (10^6 bytes) per second.
     pub payload_mb_per_s: f64,
-    /// Median latency in µs, from the send (in an open loop, the scheduled send) to the acknowledgement, or
-    /// with the load mode `tail` to the consumer.
+    /// Records per second in the best 500 ms interval.
+    pub peak_records_per_s: Option<f64>,
+    /// Throughput as a percentage of the matching ceiling's median in the same round.
+    pub ceiling_pct: Option<f64>,
+    /// Committed transactions per second.
+    pub commits_per_s: Option<f64>,
+    /// Records per second at which the backlog was read.
+    pub drain_per_s: Option<f64>,
+
+    /// Median latency in µs, from the send (in an open loop, the scheduled send) to the acknowledgement, or to the
+    /// consumer if the case is end to end.
     pub p50_us: Option<f64>,
-    /// 99th percentile.
     pub p99_us: Option<f64>,
-    /// 99.9th percentile.
     pub p999_us: Option<f64>,
+    pub p9999_us: Option<f64>,
+    /// 99th percentile on the quiet topic.
+    pub quiet_p99_us: Option<f64>,
+    /// 99th percentile of how late the load generator itself sent records.
+    pub late_p99_us: Option<f64>,
+    /// The longest time that a topic went without an acknowledgement.
+    pub gap_ms: Option<f64>,
+
     /// CPU seconds of the worker (client; for embedded systems client and system) per 10^6 records.
     pub cpu_s_per_million_client: Option<f64>,
     /// CPU seconds of the server process per 10^6 records; empty for embedded systems.
     pub cpu_s_per_million_server: Option<f64>,
-    /// Bytes written to the file system per payload byte.
-    pub disk_bytes_per_payload_byte: Option<f64>,
+    /// Records that a share group accepted per CPU second of the broker.
+    pub records_per_cpu_s: Option<f64>,
+    /// MB that were compacted per CPU second of the broker.
+    pub mb_per_cpu_s: Option<f64>,
     /// Peak resident memory in MB of the process that holds the data.
     pub peak_rss_mb: Option<f64>,
-    /// Throughput as a percentage of the matching ceiling's median in the same block.
-    pub ceiling_pct: Option<f64>,
-    /// Whether every acknowledged record was read back unaltered and in order.
-    pub verified: bool,
-    /// Why the row failed; empty if it did not.
-    pub error: String,
-    /// How records were offered.
-    pub load_mode: LoadMode,
-    /// Offered records per second over all producers (open loop only).
-    pub offered_per_s: Option<f64>,
-    /// 99.99th percentile.
-    pub p9999_us: Option<f64>,
-    /// Records per second in the best 500 ms interval.
-    pub peak_records_per_s: Option<f64>,
-    pub nodes: u32,
-    /// Replication factor.
-    pub replicas: u32,
-    /// Seconds at full load before the measured part.
-    pub warmup_s: f64,
-    /// Acknowledged payload bytes.
-    pub payload_bytes_total: u64,
+    /// How far compaction raised it.
+    pub added_rss_mb: Option<f64>,
+
+    /// Bytes written to the file system per payload byte.
+    pub disk_bytes_per_payload_byte: Option<f64>,
+    /// Peak size of the data directory under retention.
+    pub peak_disk_mb: Option<f64>,
+    /// Size of the topic before compaction.
+    pub size_before_mb: Option<f64>,
+    pub size_after_mb: Option<f64>,
     /// Flushes that the device completed during the run.
     pub device_flushes: Option<u64>,
+    pub flushes_per_1000_records: Option<f64>,
+    /// The broker's fsyncs that were delayed, and their mean delay.
+    pub delayed_fsyncs: Option<u64>,
+    pub fsync_delay_ms: Option<f64>,
+
+    /// Seconds for which a server was warmed up before this run.
+    pub warmup_s: f64,
+    /// Where the measured part starts in `throughput.csv`.
+    pub ramp_s: Option<f64>,
+    /// Seconds of flushing and compaction after the measured time.
+    pub settle_s: f64,
+    /// The JIT compiler's percentage of the broker's CPU time.
+    pub jit_pct: Option<f64>,
     /// Time stolen by the hypervisor, percent of all CPU time.
     pub steal_pct: Option<f64>,
+    /// Percentage of the files that stayed in the page cache before a cold read.
+    pub cached_pct: Option<f64>,
+
+    /// Records that were answered with an error.
+    pub rejected_records: u64,
     /// Records that the system stored more than once.
-    pub duplicates: u64,
-    /// Space-separated flags such as `killed` or `gap_ms=1200`, listed in `docs/reference/benchmark-flags.md`.
-    #[serde(rename = "marks")]
-    pub flags: String,
+    pub duplicate_records: u64,
+    /// Records that were stored after a later one of the same producer.
+    pub reordered_records: u64,
+    /// Records that were stored but never acknowledged.
+    pub unacked_stored_records: u64,
+    /// Records that live consumers received more than once.
+    pub redelivered_records: u64,
+    /// Records that retention deleted.
+    pub expired_records: u64,
+
+    #[serde(skip)]
+    pub case: Case,
 }
 
 impl SummaryRow {
+    /// Returns all columns of the row, for serializing.
+    pub fn columns(&self) -> (&SummaryRow, &Case) {
+        (self, &self.case)
+    }
+
     /// Returns true if the row has no error and was verified. The ceilings store nothing readable and need no
     /// verification.
     pub fn is_valid(&self) -> bool {
-        self.error.is_empty() && (self.verified || self.is_ceiling())
+        self.error.is_empty() && (self.verified || self.ceiling.is_some())
     }
 
-    /// Returns true if the system violated its guarantees. That is a final result, so the run is not retried.
+    /// Returns true if the system violated its guarantees.
     pub fn is_disproved(&self) -> bool {
-        self.has_flag("disproved")
-    }
-
-    /// Returns the run id without the repeat number and with `open` in place of the rate. A violation in one of the
-    /// runs that share this name excludes all of them.
-    pub fn row_name(&self) -> String {
-        let is_number = |text: &str| !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit());
-        let is_repeat = |part: &str| part.strip_prefix('r').or_else(|| part.strip_prefix("try")).is_some_and(is_number);
-        let without_rate = |part: &str| {
-            let words =
-                part.split('-').map(|word| if word.strip_suffix("ps").is_some_and(is_number) { "open" } else { word });
-            words.collect::<Vec<_>>().join("-")
-        };
-        self.run_id.split('.').filter(|part| !is_repeat(part)).map(without_rate).collect::<Vec<_>>().join(".")
-    }
-
-    /// Returns true for the ceilings, `raw` and `null`.
-    pub fn is_ceiling(&self) -> bool {
-        matches!(self.system.as_str(), "raw" | "null")
+        self.flags.has(Flag::Disproved)
     }
 
     /// Returns the average number of cores that the server used during the load.
     pub fn server_cores(&self) -> Option<f64> {
         Some(self.cpu_s_per_million_server? * self.records_per_s / 1e6)
-    }
-
-    /// Appends a flag.
-    pub fn add_flag(&mut self, flag: &str) {
-        if !self.flags.is_empty() {
-            self.flags.push(' ');
-        }
-        self.flags.push_str(flag);
-    }
-
-    /// Returns the numeric value of a flag such as `gap_ms=1200`.
-    pub fn flag_value(&self, word: &str) -> Option<f64> {
-        self.flags.split(' ').find_map(|flag| flag.strip_prefix(word)?.strip_prefix('=')?.parse().ok())
-    }
-
-    /// Returns true if the row has this flag, with or without a value.
-    pub fn has_flag(&self, word: &str) -> bool {
-        self.flags.split(' ').any(|flag| flag.split('=').next() == Some(word))
     }
 }
 
@@ -250,70 +254,58 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<T>, CsvError> {
     reader.deserialize().map(|row| row.map_err(wrap)).collect()
 }
 
+/// Reads `summary.csv` in `dir`.
+pub fn read_summary(dir: &Path) -> Result<Vec<SummaryRow>, CsvError> {
+    let path = dir.join(SUMMARY_FILE);
+    let rows: Vec<SummaryRow> = read(&path)?;
+    let cases: Vec<Case> = read(&path)?;
+    Ok(rows.into_iter().zip(cases).map(|(row, case)| SummaryRow { case, ..row }).collect())
+}
+
+/// Atomically replaces `summary.csv` in `dir`.
+pub fn write_summary(dir: &Path, rows: &[SummaryRow]) -> Result<(), CsvError> {
+    rewrite(&dir.join(SUMMARY_FILE), &rows.iter().map(SummaryRow::columns).collect::<Vec<_>>())
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::results::fixture::plain_row;
 
-    const COLUMNS: &str = "run_id,workload,system,variant,deployment,tier,producers,topics,record_bytes_mean,in_flight,repeat,duration_s,records_acked,records_per_s,payload_mb_per_s,p50_us,p99_us,p999_us,cpu_s_per_million_client,cpu_s_per_million_server,disk_bytes_per_payload_byte,peak_rss_mb,ceiling_pct,verified,error,load_mode,offered_per_s,p9999_us,peak_records_per_s,nodes,replicas,warmup_s,payload_bytes_total,device_flushes,steal_pct,duplicates,marks";
-
-    fn row() -> SummaryRow {
-        SummaryRow {
-            run_id: "a-1".into(),
-            workload: "writes".into(),
-            system: "walrus".into(),
-            variant: "put-tuned".into(),
-            deployment: Deployment::Networked,
-            durability: Durability::PageCache,
-            producers: 10,
-            topics: 10,
-            record_bytes_mean: 762.0,
-            in_flight: "4MiB".into(),
-            repeat: 1,
-            duration_s: 2.0,
-            records_acked: 2_000_000,
-            records_per_s: 1e6,
-            payload_mb_per_s: 762.0,
-            p50_us: Some(1.0),
-            p99_us: None,
-            p999_us: None,
-            cpu_s_per_million_client: None,
-            cpu_s_per_million_server: None,
-            disk_bytes_per_payload_byte: None,
-            peak_rss_mb: None,
-            ceiling_pct: None,
-            verified: true,
+    fn written() -> (tempfile::TempDir, SummaryRow) {
+        let row = SummaryRow {
             error: "a \"quoted\", text".into(),
-            load_mode: LoadMode::Closed,
-            offered_per_s: None,
-            p9999_us: None,
-            peak_records_per_s: None,
-            nodes: 1,
-            replicas: 1,
-            warmup_s: 0.0,
-            payload_bytes_total: 1,
-            device_flushes: Some(3),
-            steal_pct: Some(0.1),
-            duplicates: 0,
-            flags: "killed rerun=1".into(),
-        }
-    }
-
-    #[test]
-    fn summary_has_the_published_columns_and_survives_a_round_trip() {
+            flags: [Flag::Killed, Flag::NotWarm].into_iter().collect(),
+            gap_ms: Some(1200.5),
+            ..plain_row("typical", "kafka", "tuned", 1e6)
+        };
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(SUMMARY_FILE);
-        append(&path, &[row()]).unwrap();
-        append(&path, &[row()]).unwrap();
-        let text = std::fs::read_to_string(&path).unwrap();
-        assert_eq!(text.lines().next(), Some(COLUMNS));
-        assert_eq!(read::<SummaryRow>(&path).unwrap(), vec![row(), row()]);
+        write_summary(dir.path(), std::slice::from_ref(&row)).unwrap();
+        (dir, row)
     }
 
     #[test]
-    fn flags_match_with_or_without_a_value() {
-        assert!(row().has_flag("killed"));
-        assert!(row().has_flag("rerun"));
-        assert!(!row().has_flag("client-bound"));
+    fn a_row_survives_a_round_trip_with_its_case_and_an_unknown_flag_is_an_error() {
+        let (dir, row) = written();
+        assert_eq!(read_summary(dir.path()).unwrap(), [row]);
+
+        let path = dir.path().join(SUMMARY_FILE);
+        let text = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(&path, text.replace("killed not-warm", "killed gap_ms=3")).unwrap();
+        assert!(read_summary(dir.path()).unwrap_err().to_string().contains("gap_ms=3"));
+    }
+
+    #[test]
+    fn every_column_has_its_own_name_and_is_documented() {
+        let (dir, _) = written();
+        let text = std::fs::read_to_string(dir.path().join(SUMMARY_FILE)).unwrap();
+        let columns: Vec<&str> = text.lines().next().unwrap().split(',').collect();
+        let docs = [include_str!("../../../results/README.md"), include_str!("../../../docs/benchmark-workloads.md")];
+        let table_rows = || docs.iter().flat_map(|page| page.lines()).filter_map(|line| line.split('|').nth(1));
+        for (index, column) in columns.iter().enumerate() {
+            assert!(!columns[..index].contains(column), "{column} appears twice");
+            assert!(table_rows().any(|names| names.contains(&format!("`{column}`"))), "{column} is not documented");
+        }
     }
 }

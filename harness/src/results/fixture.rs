@@ -3,15 +3,18 @@
 use std::path::Path;
 
 use serde_json::json;
-use walrus_drivers::{Deployment, Durability};
+use walrus_drivers::walrus::BASELINE;
+use walrus_drivers::{Client, Deployment, registry};
 
-use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
+use crate::plan::case::{Case, Kind};
+use crate::plan::profile::RowName;
+use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
+use crate::results::flags::Flag;
 use crate::results::survival::{Crash, Event, Setting, SurvivalRow};
 use crate::results::{csv, survival};
 
-/// Repeats of every row: the fewest that give a verdict.
-pub const REPEATS: u32 = 6;
-const BIG_WINDOW: &str = "1MiB";
+/// Rounds of every row: the fewest that give a verdict.
+pub const ROUNDS: u32 = 6;
 
 /// A builder for the contents of a results directory.
 #[derive(Default)]
@@ -22,21 +25,21 @@ pub struct Fixture {
     pub crashes: Vec<SurvivalRow>,
 }
 
-/// Returns a verified closed-loop row with typical values.
+/// Returns a verified row of the workload's first case, with typical values.
 pub fn plain_row(workload: &str, system: &str, variant: &str, per_s: f64) -> SummaryRow {
-    let embedded = matches!(system, "walrus-embedded" | "rocksdb" | "upstream");
+    let name = RowName::parse(&format!("{system}/{variant}")).expect("a row");
+    let embedded = name.deployment == Deployment::Embedded;
+    let built_in = crate::plan::workload::find(workload, &[]);
     SummaryRow {
-        run_id: String::new(),
         workload: workload.into(),
         system: system.into(),
         variant: variant.into(),
-        deployment: if embedded { Deployment::Embedded } else { Deployment::Networked },
-        durability: Durability::PageCache,
-        producers: 10,
-        topics: 10,
-        record_bytes_mean: 762.0,
-        in_flight: BIG_WINDOW.into(),
-        repeat: 1,
+        deployment: name.deployment,
+        client: registry::driver(system).map_or(Client::Own, |driver| driver.client(&name.words())),
+        ceiling: name.ceiling(),
+        twin: (system == BASELINE).then_some(Twin::Baseline),
+        case: built_in.map_or_else(|_| Case::default(), |mut workload| workload.cases.remove(0).0),
+        round: 1,
         duration_s: 10.0,
         records_acked: (per_s * 10.0) as u64,
         records_per_s: per_s,
@@ -50,28 +53,22 @@ pub fn plain_row(workload: &str, system: &str, variant: &str, per_s: f64) -> Sum
         peak_rss_mb: Some(212.0),
         ceiling_pct: Some(71.0),
         verified: true,
-        error: String::new(),
-        load_mode: LoadMode::Closed,
-        offered_per_s: None,
         p9999_us: Some(5.0e10 / per_s),
         peak_records_per_s: Some(per_s * 1.2),
-        nodes: 1,
-        replicas: 1,
         warmup_s: 1.0,
         payload_bytes_total: (per_s * 7620.0) as u64,
         device_flushes: Some(12),
         steal_pct: Some(0.1),
-        duplicates: 0,
-        flags: String::new(),
+        ..SummaryRow::default()
     }
 }
 
 impl Fixture {
-    /// Adds all repeats of a row, each off by a few percent, and applies `change` to each.
+    /// Adds all rounds of a row, each off by a few percent, and applies `change` to each.
     pub fn add(&mut self, row: &SummaryRow, change: impl Fn(&mut SummaryRow)) {
-        for repeat in 1..=REPEATS {
-            let noise = 1.0 + 0.03 * (f64::from((repeat - 1) % 3) - 1.0);
-            let mut row = SummaryRow { repeat, ..row.clone() };
+        for round in 1..=ROUNDS {
+            let noise = 1.0 + 0.03 * (f64::from((round - 1) % 3) - 1.0);
+            let mut row = SummaryRow { round, ..row.clone() };
             row.records_per_s *= noise;
             row.p99_us = row.p99_us.map(|us| us * noise);
             row.run_id = format!("r{}", self.summary.len());
@@ -84,7 +81,7 @@ impl Fixture {
     pub fn write(&self, dir: &Path) {
         let throughput: Vec<ThroughputRow> = self.summary.iter().flat_map(timeline).collect();
         let latency: Vec<LatencyRow> = self.summary.iter().flat_map(percentiles).collect();
-        csv::append(&dir.join(csv::SUMMARY_FILE), &self.summary).expect("summary.csv");
+        csv::write_summary(dir, &self.summary).expect("summary.csv");
         csv::append(&dir.join(csv::THROUGHPUT_FILE), &throughput).expect("throughput.csv");
         csv::append(&dir.join(csv::LATENCY_FILE), &latency).expect("latency.csv");
         csv::append(&dir.join(survival::FILE), &self.crashes).expect("survival.csv");
@@ -105,8 +102,8 @@ impl Fixture {
 
 /// Returns the samples of a row that has a gap: a fast ramp, if any, and then a wavy line with the gap at 22 s.
 fn timeline(row: &SummaryRow) -> Vec<ThroughputRow> {
-    let Some(gap_ms) = row.flag_value("gap_ms") else { return Vec::new() };
-    let ramp_ms = row.flag_value("ramp_s").unwrap_or(0.0) * 1e3;
+    let Some(gap_ms) = row.gap_ms else { return Vec::new() };
+    let ramp_ms = row.ramp_s.unwrap_or(0.0) * 1e3;
     let mut records_acked = 0;
     let sample = |t_ms: u64| {
         let speed = match t_ms as f64 {
@@ -123,7 +120,7 @@ fn timeline(row: &SummaryRow) -> Vec<ThroughputRow> {
 fn percentiles(row: &SummaryRow) -> Vec<LatencyRow> {
     let point = |(percentile, us): (f64, Option<f64>)| LatencyRow {
         run_id: row.run_id.clone(),
-        offered_per_s: row.offered_per_s,
+        offered_per_s: row.case.rate_per_s.map(|rate| rate as f64),
         achieved_per_s: row.records_per_s,
         percentile,
         latency_us: us.unwrap_or(0.0),
@@ -134,8 +131,14 @@ fn percentiles(row: &SummaryRow) -> Vec<LatencyRow> {
 /// Returns a row at a fixed rate whose latency is measured end to end.
 pub fn tail_row(workload: &str, system: &str, variant: &str, per_s: f64, p99_us: f64) -> SummaryRow {
     let mut row = plain_row(workload, system, variant, per_s);
-    (row.load_mode, row.offered_per_s, row.duration_s) = (LoadMode::Tail, Some(per_s), 30.0);
-    (row.p50_us, row.p99_us, row.p999_us) = (Some(p99_us / 6.0), Some(p99_us), Some(p99_us * 3.0));
+    if !row.case.kind.has_rate() {
+        row.case.kind = Kind::Tail;
+    }
+    row.case.rate_per_s = Some(per_s as u64);
+    row.duration_s = 30.0;
+    row.p50_us = Some(p99_us / 6.0);
+    row.p99_us = Some(p99_us);
+    row.p999_us = Some(p99_us * 3.0);
     row
 }
 
@@ -162,36 +165,20 @@ pub fn full() -> Fixture {
     ] {
         f.add(&plain_row("writes-burst", system, variant, per_s), |row| {
             row.duration_s = 2.1e6 / per_s;
-            row.flags = if system == "walrus-kafka" { "client-bound".into() } else { String::new() };
+            row.flags = (system == "walrus-kafka").then_some(Flag::ClientBound).into_iter().collect();
         });
     }
     f.add(&plain_row("sustained", "raw", "", 700e3), |row| {
-        (row.duration_s, row.flags) = (30.0, "ramp_s=4 gap_ms=90".into());
+        row.duration_s = 30.0;
+        row.ramp_s = Some(4.0);
+        row.gap_ms = Some(90.0);
     });
-    for (system, is_ours) in [("walrus-kafka", true), ("kafka", false)] {
-        let pick = |ours: f64, theirs: f64| if is_ours { ours } else { theirs };
-        let mut add = |mut row: SummaryRow, replicas: u32, flags: &str| {
-            (row.nodes, row.replicas, row.flags) = (replicas, replicas, flags.into());
-            (row.peak_rss_mb, row.cpu_s_per_million_server) = (Some(pick(17.7, 1700.0)), Some(pick(1.6, 6.1)));
-            f.add(&row, |_| {});
-        };
-        let light = |workload, per_s| plain_row(workload, system, "light-tuned", per_s);
-        let flags = format!("ramp_s={} gap_ms={} quiet_p99_us={}", pick(6.0, 8.0), pick(2400.0, 410.0), pick(2e6, 6e4));
-        add(SummaryRow { duration_s: 30.0, ..light("sustained", pick(610e3, 628e3)) }, 1, &flags);
-        add(SummaryRow { load_mode: LoadMode::Read, ..light("read", pick(2.4e6, 4.9e6)) }, 1, "warm");
-        add(plain_row("typical", system, "tuned", pick(210e3, 150e3)), 1, "");
-        add(plain_row("cluster", system, "tuned", pick(364e3, 226e3)), 3, "");
-        let tail = |workload| tail_row(workload, system, "tuned", 50e3, pick(30e3, 14e3));
-        add(tail("typical"), 1, "");
-        add(tail("typical-fanout"), 1, "");
-        add(tail("typical-backlog"), 1, &format!("drain_per_s={}", pick(400e3, 520e3)));
-        add(tail("typical-replicated"), 3, if is_ours { "" } else { "saturated" });
-        add(tail_row("latency", system, "light-tuned", 10e3, pick(3.9e3, 10e3)), 1, "");
-    }
-    for (system, with_librdkafka, gap_ms) in [("walrus", "walrus-kafka", 1390), ("kafka", "kafka", 2390)] {
-        f.add(&tail_row("failover", with_librdkafka, "tuned-session", 10e3, 1e6), |row| {
-            (row.nodes, row.replicas, row.load_mode, row.flags) = (3, 3, LoadMode::Open, format!("gap_ms={gap_ms}"));
-        });
+
+    add_broker(&mut f, "walrus-kafka", true);
+    add_broker(&mut f, "kafka", false);
+
+    for (system, with_librdkafka, gap_ms) in [("walrus", "walrus-kafka", 1390.0), ("kafka", "kafka", 2390.0)] {
+        f.add(&tail_row("failover", with_librdkafka, "tuned-session", 10e3, 1e6), |row| row.gap_ms = Some(gap_ms));
         f.crashes
             .extend([power_cut(system, Setting::Defaults, 3.0, 3.0), power_cut(system, Setting::Durable, 3.0, 0.0)]);
     }
@@ -202,6 +189,36 @@ pub fn full() -> Fixture {
     f
 }
 
+/// Adds the rows in which both brokers have the same client.
+fn add_broker(f: &mut Fixture, system: &str, is_ours: bool) {
+    let pick = |ours: f64, theirs: f64| if is_ours { ours } else { theirs };
+    let mut add = |mut row: SummaryRow| {
+        row.peak_rss_mb = Some(pick(17.7, 1700.0));
+        row.cpu_s_per_million_server = Some(pick(1.6, 6.1));
+        f.add(&row, |_| {});
+    };
+
+    let light = |workload, per_s| plain_row(workload, system, "light-tuned", per_s);
+    add(SummaryRow {
+        duration_s: 30.0,
+        ramp_s: Some(pick(6.0, 8.0)),
+        gap_ms: Some(pick(2400.0, 410.0)),
+        quiet_p99_us: Some(pick(2e6, 6e4)),
+        ..light("sustained", pick(610e3, 628e3))
+    });
+    add(light("read", pick(2.4e6, 4.9e6)));
+    add(plain_row("typical", system, "tuned", pick(210e3, 150e3)));
+    add(plain_row("cluster", system, "tuned", pick(364e3, 226e3)));
+
+    let tail = |workload| tail_row(workload, system, "tuned", 50e3, pick(30e3, 14e3));
+    add(tail("typical"));
+    add(tail("typical-fanout"));
+    add(SummaryRow { drain_per_s: Some(pick(400e3, 520e3)), ..tail("typical-backlog") });
+    let flags = (!is_ours).then_some(Flag::Saturated).into_iter().collect();
+    add(SummaryRow { flags, ..tail("typical-replicated") });
+    add(tail_row("latency", system, "light-tuned", 10e3, pick(3.9e3, 10e3)));
+}
+
 /// Builds a run against external clusters, which has no broker CPU or memory.
 pub fn external(clusters: &[&str]) -> Fixture {
     let mut f = Fixture::default();
@@ -209,7 +226,9 @@ pub fn external(clusters: &[&str]) -> Fixture {
         let closed = ["writes-burst", "typical"].map(|workload| plain_row(workload, system, "tuned", 300e3 * speed));
         for row in closed.into_iter().chain([tail_row("typical", system, "tuned", 50e3, 9e3 * speed)]) {
             f.add(&row, |row| {
-                (row.replicas, row.flags) = (3, "external".into());
+                row.client = Client::Librdkafka;
+                row.case.replicas = 3;
+                row.flags.add(Flag::External);
                 (row.peak_rss_mb, row.cpu_s_per_million_server) = (None, None);
             });
         }

@@ -1,11 +1,12 @@
 //! The names of systems, workloads and settings that the page, the charts and the terminal share.
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Deployment, Durability};
+use walrus_drivers::{Client, Deployment, Durability};
 
-use crate::results::csv::SummaryRow;
+use crate::plan::case::{Case, Kind};
+use crate::results::RowKey;
+use crate::results::csv::Twin;
 use crate::results::units::thousands;
-use crate::results::{ALTERNATING, CONTROL, RowKey, ZSTD};
 
 const SLOW_FSYNC: &str = "Every fsync of either broker takes 4 ms longer, as on a network disk.";
 
@@ -29,12 +30,17 @@ pub(crate) fn system_name(system: &str) -> &str {
 
 /// Returns the name under which a row is compared: that of its system, unless it is the system's control.
 pub(crate) fn column_name(key: &RowKey) -> &str {
-    if key.has(CONTROL) { "Control" } else { system_name(&key.system) }
+    if key.twin == Some(Twin::Control) { "Control" } else { system_name(&key.system) }
 }
 
-/// Returns true for a system under test, as opposed to a ceiling.
-pub(crate) fn is_system(system: &str) -> bool {
-    !matches!(system, "raw" | "null")
+pub(crate) fn client_name(client: Client) -> &'static str {
+    match client {
+        Client::Own => "own protocol",
+        Client::Light => "light client",
+        Client::Librdkafka => "librdkafka",
+        Client::Java => "Java client",
+        Client::Embedded => "embedded",
+    }
 }
 
 /// Returns the position of a system in tables and charts.
@@ -43,7 +49,7 @@ pub(crate) fn rank(system: &str) -> (usize, &str) {
     (["Walrus", "Kafka", "RocksDB"].iter().take_while(|known| **known != name).count(), name)
 }
 
-/// Returns the title of a workload and a sentence that explains it.
+/// Returns the title of a workload and a sentence that explains it. `{topics}` stands for the case's topics.
 pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
     match workload {
         "writes-burst" => ("Burst writes", "A fixed volume that fits in the page cache, so the disk is not the limit."),
@@ -56,10 +62,12 @@ pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
         "typical-replicated" => ("Typical workload", "The typical workload with replicated partitions."),
         "typical-tls" => ("Typical workload over TLS", "The typical workload with TLS 1.3, AES-256-GCM and SCRAM."),
         "latency" => ("Fixed rate", "Records are sent on a fixed schedule."),
-        "everyday" => ("Everyday load", "Records are sent on a fixed schedule."),
         "read" => ("Reads", "Consumers read records that were written before."),
-        "read-backlog" => ("Backlog from the disk", "Each consumer reads one topic that is not in the page cache."),
-        "scaling" => ("Burst writes", "The same records, spread over a different number of topics or producers."),
+        "read-backlog" => ("Backlog", "Each consumer reads one topic that is not in the page cache."),
+        "scaling" => (
+            "Burst writes, {topics} topics",
+            "The same records, spread over a different number of topics or producers.",
+        ),
         "cluster" => ("Burst writes", "Every replica stores every record, which shows the cost of replication."),
         "failover" => ("Failover", "The leader of a topic is killed while records arrive at a fixed rate."),
         "transactions" => {
@@ -84,37 +92,42 @@ pub(crate) fn case_name(key: &RowKey) -> String {
 
 /// Returns the replication factor and the fixed rate of a case, where it has them.
 pub(crate) fn conditions(key: &RowKey) -> impl Iterator<Item = String> + use<> {
-    let replicas = (key.replicas > 1).then(|| format!("{} replicas", key.replicas));
-    replicas
-        .into_iter()
-        .chain((key.offered_per_s > 0).then(|| format!("{} records/s", thousands(key.offered_per_s as f64))))
+    let Case { replicas, rate_per_s, .. } = key.case;
+    let replicas = (replicas > 1).then(|| format!("{replicas} replicas"));
+    replicas.into_iter().chain(rate_per_s.map(|rate| format!("{} records/s", thousands(rate as f64))))
 }
 
 /// Names a case without its [`conditions`].
 pub(crate) fn case_title(key: &RowKey) -> String {
-    let name = match (key.workload.as_str(), key.phase) {
-        ("read", "warm") => "Reads from the page cache",
-        ("read", "cold") => "Reads from the disk",
-        ("read", "tail") => "Reads at the end of the log",
-        ("compaction", ZSTD) => "Compaction with zstd",
-        ("cluster", _) if key.offered_per_s > 0 => "Fixed rate",
-        (name, _) => workload(name).0,
+    let case = &key.case;
+    let name = workload(&key.workload).0.replace("{topics}", &thousands(case.topics.into()));
+    let suffix = match (case.kind, case.codec) {
+        (Kind::ReadWarm, _) => " from the page cache".to_owned(),
+        (Kind::ReadCold, _) => " from the disk".to_owned(),
+        (Kind::Compaction, Some(codec)) => format!(" with {}", codec.name()),
+        (Kind::Burst, Some(codec)) => format!(", {}", codec.name()),
+        _ => String::new(),
     };
+
+    let read_batch_bytes = case.batch_bytes.filter(|_| case.kind.is_read());
+    let queue = case.workers.zip(case.poll_records);
     let extras = [
-        (key.workload == "scaling").then(|| format!("{} topics", thousands(key.topics.into()))),
-        (key.workload == "codecs").then(|| key.phase.to_owned()),
-        (key.phase == ALTERNATING).then(|| "two ids each".to_owned()),
-        key.batch_bytes.map(|bytes| format!("{}, batches of {} KiB", count(key.topics, "consumer"), bytes >> 10)),
-        key.queue.map(|(workers, records)| format!("{}, polls of {records}", count(workers, "worker"))),
-        key.is_one_in_flight().then(|| "one record in flight".to_owned()),
+        match case.transactional_ids {
+            Some(2) => Some("two ids each".to_owned()),
+            Some(ids @ 3..) => Some(format!("{ids} ids each")),
+            _ => None,
+        },
+        read_batch_bytes.map(|bytes| format!("{}, batches of {} KiB", count(case.topics, "consumer"), bytes >> 10)),
+        queue.map(|(workers, records)| format!("{}, polls of {records}", count(workers, "worker"))),
+        case.is_one_in_flight().then(|| "one record in flight".to_owned()),
     ];
-    extras.into_iter().flatten().fold(name.to_owned(), |name, extra| format!("{name}, {extra}"))
+    extras.into_iter().flatten().fold(name + &suffix, |name, extra| format!("{name}, {extra}"))
 }
 
 /// Describes the load: `10 producers, 10 topics, 762-byte records`.
-pub(crate) fn load(row: &SummaryRow) -> String {
-    let bytes = thousands(row.record_bytes_mean);
-    format!("{}, {}, {bytes}-byte records", count(row.producers, "producer"), count(row.topics, "topic"))
+pub(crate) fn load(case: &Case) -> String {
+    let bytes = thousands(case.record_bytes().mean());
+    format!("{}, {}, {bytes}-byte records", count(case.producers, "producer"), count(case.topics, "topic"))
 }
 
 /// Formats a count with its noun: `1 topic`, `10 topics`.
@@ -126,7 +139,7 @@ pub(crate) fn count(count: impl ToString + Copy, noun: &str) -> String {
 /// Describes a variant: `PUT, tuned`.
 pub(crate) fn variant_name(key: &RowKey) -> String {
     let word = |word| match (word, key.system.as_str()) {
-        ("" | "light" | CONTROL, _) | ("session", "walrus-kafka") => None,
+        ("" | "light", _) | ("session", "walrus-kafka") => None,
         ("put", "rocksdb") => Some("Put"),
         ("batch", "rocksdb") => Some("WriteBatch"),
         ("put", _) => Some("PUT"),
@@ -143,7 +156,8 @@ pub(crate) fn variant_name(key: &RowKey) -> String {
 
 /// Returns a row's name as in profiles: `kafka/tuned`.
 pub(crate) fn row_name(key: &RowKey) -> String {
-    format!("{}/{}", key.system, key.variant).trim_end_matches('/').to_owned()
+    let control = if key.twin == Some(Twin::Control) { " (control)" } else { "" };
+    format!("{}/{}", key.system, key.variant).trim_end_matches('/').to_owned() + control
 }
 
 pub(crate) fn durability_name(durability: Durability) -> &'static str {

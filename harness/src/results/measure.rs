@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use crate::plan::case::Kind;
 use crate::results::RowKey;
 use crate::results::csv::SummaryRow;
 use crate::results::stats::{Better, Spread};
@@ -49,29 +50,29 @@ pub enum Measure {
 impl Measure {
     /// Returns the measure by which a case is judged.
     pub fn of_case(key: &RowKey) -> Self {
-        match key.offered_per_s {
-            _ if key.workload.starts_with("failover") => Self::GapMs,
-            _ if key.is_transactional() => Self::CommitsPerS,
-            _ if key.workload == "compaction" => Self::CompactedMbPerS,
-            _ if key.workload == "codecs" => Self::UncompressedMbPerS,
-            0 => Self::RecordsPerS,
-            _ => Self::P99Us,
+        match key.case.kind {
+            Kind::Failover => Self::GapMs,
+            Kind::Transactions => Self::CommitsPerS,
+            Kind::Compaction => Self::CompactedMbPerS,
+            Kind::Burst if key.case.codec.is_some() => Self::UncompressedMbPerS,
+            Kind::Tail | Kind::Backlog => Self::P99Us,
+            _ => Self::RecordsPerS,
         }
     }
 
     /// Returns all measures of a case, starting with [`Measure::of_case`]. Each gets a chart and a scorecard line.
     pub fn all_of_case(key: &RowKey) -> impl Iterator<Item = Self> + use<> {
-        let others: &[Self] = match key.workload.as_str() {
-            "sustained" => &[Self::GapMs, Self::QuietP99Us],
-            "typical-backlog" | "typical-tiered" => &[Self::DrainPerS],
-            "compaction" => &[Self::CompactedMbPerCpuS, Self::AddedMemoryMb, Self::SizeAfterMb],
-            "read" | "read-backlog" | "quiet-partitions" | "codecs" | "typical-tls" => &[Self::CpuPerMillion],
-            "writes-burst" => &[Self::CpuPerMillion, Self::MemoryMb],
-            _ if key.is_transactional() => &[Self::P99Us],
-            _ if key.queue.is_some() => &[Self::RecordsPerCpuS],
+        let of_kind: &[Self] = match key.case.kind {
+            Kind::Sustained => &[Self::GapMs, Self::QuietP99Us],
+            Kind::Backlog => &[Self::DrainPerS],
+            Kind::Compaction => &[Self::CompactedMbPerCpuS, Self::AddedMemoryMb, Self::SizeAfterMb],
+            Kind::Transactions => &[Self::P99Us],
+            Kind::Queue => &[Self::RecordsPerCpuS],
             _ => &[],
         };
-        std::iter::once(Self::of_case(key)).chain(others.iter().copied())
+        let costs =
+            [key.case.chart_cpu.then_some(Self::CpuPerMillion), key.case.chart_memory.then_some(Self::MemoryMb)];
+        std::iter::once(Self::of_case(key)).chain(of_kind.iter().copied()).chain(costs.into_iter().flatten())
     }
 
     /// Returns true for a measure of space, which does not depend on how fast the machine or the code runs.
@@ -86,7 +87,7 @@ impl Measure {
 
     /// Returns the measure of CPU use for a case. At full speed, cores would reward the slower system.
     pub fn cpu(key: &RowKey) -> Self {
-        if key.offered_per_s > 0 { Self::ServerCores } else { Self::CpuPerMillion }
+        if key.case.kind.has_rate() { Self::ServerCores } else { Self::CpuPerMillion }
     }
 
     /// Returns the value of this measure in `row`.
@@ -94,20 +95,20 @@ impl Measure {
         let is_embedded = row.deployment == walrus_drivers::Deployment::Embedded;
         match self {
             Self::RecordsPerS => Some(row.records_per_s),
-            Self::RecordsPerCpuS => row.flag_value("records_per_cpu_s"),
-            Self::DrainPerS => row.flag_value("drain_per_s"),
+            Self::RecordsPerCpuS => row.records_per_cpu_s,
+            Self::DrainPerS => row.drain_per_s,
             Self::P99Us => row.p99_us,
-            Self::QuietP99Us => row.flag_value("quiet_p99_us"),
-            Self::GapMs => row.flag_value("gap_ms"),
-            Self::ServerCores => Some(row.cpu_s_per_million_server? * row.records_per_s / 1e6),
+            Self::QuietP99Us => row.quiet_p99_us,
+            Self::GapMs => row.gap_ms,
+            Self::ServerCores => row.server_cores(),
             Self::CpuPerMillion if is_embedded => row.cpu_s_per_million_client,
             Self::CpuPerMillion => row.cpu_s_per_million_server,
             Self::MemoryMb => row.peak_rss_mb,
-            Self::CommitsPerS => row.flag_value("commits_per_s"),
+            Self::CommitsPerS => row.commits_per_s,
             Self::UncompressedMbPerS | Self::CompactedMbPerS => Some(row.payload_mb_per_s),
-            Self::CompactedMbPerCpuS => row.flag_value("mb_per_cpu_s"),
-            Self::AddedMemoryMb => row.flag_value("added_rss_mb"),
-            Self::SizeAfterMb => row.flag_value("size_after_mb"),
+            Self::CompactedMbPerCpuS => row.mb_per_cpu_s,
+            Self::AddedMemoryMb => row.added_rss_mb,
+            Self::SizeAfterMb => row.size_after_mb,
         }
     }
 

@@ -9,6 +9,7 @@ use super::watch::{WORKER_TIMEOUT, wait_ready};
 use super::{Run, all_read, warm_up};
 use crate::error::RunError;
 use crate::results::csv::SummaryRow;
+use crate::results::flags::Flag;
 use crate::run::worker::Worker;
 use walrus_worker::protocol::{Drained, Event, Job, Load, Spec};
 
@@ -31,7 +32,8 @@ impl<'a> Backlog<'a> {
         let spawn = |job| Worker::spawn(&Spec { setup: setup.clone(), ..run.spec(job) }, None);
         let mut backlog = Backlog { run, setup: setup.clone(), reader: None, start_s: Some(run.task.load.warmup_s) };
 
-        let load = Load { record_bytes: case.record_bytes, payload_bytes: Some(case.backlog_bytes), ..Load::default() };
+        let payload_bytes = Some(run.task.backlog_bytes);
+        let load = Load { record_bytes: case.record_bytes(), body: case.body, payload_bytes, ..Load::default() };
         let mut writer = spawn(Job::Load(load))?;
         wait_ready(&writer)?;
         writer.send("go")?;
@@ -39,7 +41,7 @@ impl<'a> Backlog<'a> {
         drop(writer);
 
         // This precedes the verification, which then checks what the bucket returns, and warms a JVM up for that.
-        if case.has_bucket {
+        if case.tiered {
             let offloader = spawn(Job::Offload { timeout: OFFLOAD_TIMEOUT })?;
             offloader.receive(OFFLOAD_TIMEOUT + WORKER_TIMEOUT, "moving the backlog to the bucket")?;
         }
@@ -49,15 +51,15 @@ impl<'a> Backlog<'a> {
         else {
             return Err(RunError::WorkerDied);
         };
-        if let Err(why) = verification.verdict() {
-            row.add_flag("disproved");
+        if let Err(why) = verification.check(run.guarantees) {
+            row.flags.add(Flag::Disproved);
             return Err(RunError::System(format!("in the backlog, {why}")));
         }
 
         let reader = backlog.reader.insert(spawn(Job::Read { records, threads: case.partitions, passes: 1 })?);
         wait_ready(reader)?;
         crate::host::cores::pin_client(reader.pid())?;
-        if !row.has_flag("external") {
+        if !row.flags.has(Flag::External) {
             run.evict(row)?;
         }
         Ok(backlog)
@@ -73,7 +75,7 @@ impl<'a> Backlog<'a> {
     pub(super) fn finish(mut self, row: &mut SummaryRow) -> Result<(), RunError> {
         self.start_if_due(f64::MAX)?;
         let read = drained(self.reader.as_ref().ok_or(RunError::WorkerDied)?)?;
-        row.add_flag(&format!("drain_per_s={:.0}", read.records as f64 / read.duration_s));
+        row.drain_per_s = Some(read.records as f64 / read.duration_s);
         all_read(&read)
     }
 }

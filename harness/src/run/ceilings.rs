@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use walrus_drivers::Deployment;
+use walrus_drivers::{Ceiling, Deployment};
 
 use crate::results::csv::SummaryRow;
 use crate::results::stats::Spread;
@@ -15,16 +15,16 @@ fn of_block<'r>(rows: &'r [SummaryRow], ids: &HashSet<String>) -> Vec<&'r Summar
 pub(crate) fn fill_ceilings(rows: &mut [SummaryRow], ids: &HashSet<String>) {
     for deployment in [Deployment::Embedded, Deployment::Networked] {
         // In a sustained run the disk limits both deployments.
-        let limits = |raw: &SummaryRow| raw.deployment == deployment || raw.has_flag("ramp_s");
+        let limits = |raw: &SummaryRow| raw.deployment == deployment || raw.ramp_s.is_some();
         let raw: Vec<f64> = of_block(rows, ids)
             .iter()
-            .filter(|row| row.system == "raw" && limits(row) && row.error.is_empty())
+            .filter(|row| row.ceiling == Some(Ceiling::Hardware) && limits(row) && row.error.is_empty())
             .map(|row| row.records_per_s)
             .collect();
         let Some(ceiling) = Spread::of(&raw).map(|spread| spread.median) else { continue };
         for row in rows.iter_mut() {
             let counts = ids.contains(&row.run_id) && row.deployment == deployment;
-            if counts && row.system != "null" && row.error.is_empty() {
+            if counts && row.ceiling != Some(Ceiling::Generator) && row.error.is_empty() {
                 row.ceiling_pct = Some(row.records_per_s * 100.0 / ceiling);
             }
         }
@@ -49,8 +49,7 @@ mod tests {
             row.run_id = index.to_string();
             row.ceiling_pct = None;
         }
-        rows[0].deployment = Deployment::Embedded;
-        rows[2].deployment = Deployment::Embedded;
+        rows[4].deployment = Deployment::Networked;
         let ids = rows.iter().map(|row| row.run_id.clone()).collect();
         (rows, ids)
     }

@@ -15,6 +15,7 @@ use crate::error::{RunError, check_stop};
 use crate::host;
 use crate::host::meter::{Meter, Reading};
 use crate::host::proc::Device;
+use crate::results::flags::Flag;
 use crate::run::worker::Worker;
 use walrus_worker::keys::WRITES_PER_KEY;
 use walrus_worker::protocol::{Drained, Job, Spec};
@@ -30,7 +31,8 @@ const DISCARDED: [&str; 2] = ["deleted", "removed"];
 
 impl Run<'_> {
     pub(super) fn measure_compaction(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
-        let (records, bytes) = self.task.case.compacted().expect("the case compacts");
+        let records = self.task.case.backlog_records.expect("the case compacts");
+        let bytes = records * self.task.case.keyed_record_bytes();
         let stored_bytes = self.task.case.compacted_stored_bytes().expect("the case compacts");
         // The directory also holds the broker's own files, which are not part of the topic's size.
         let other_bytes = used_bytes(&self.setup.data_dir);
@@ -45,15 +47,15 @@ impl Run<'_> {
         let (duration, reading) = compact(self.system, &self.setup, server, stored_bytes, self.env.device.as_ref())?;
         let drained = Drained { duration_s: duration.as_secs_f64(), records, bytes, ..Drained::default() };
         self.account(&drained, 0.0, &reading, outcome);
-        outcome.summary.add_flag(&format!("size_before_mb={before_mb:.2}"));
-        outcome.summary.add_flag(&format!("size_after_mb={:.2}", topic_mb()));
+        outcome.summary.size_before_mb = Some(before_mb);
+        outcome.summary.size_after_mb = Some(topic_mb());
         if self.kill {
-            outcome.summary.add_flag("killed");
+            outcome.summary.flags.add(Flag::Killed);
             server.kill()?;
             server.restart()?;
         }
         let (verification, settled) = self.verify(written.acked_sets)?;
-        row::record_verification(&mut outcome.summary, &verification, &written.followed);
+        row::record_verification(&mut outcome.summary, self.guarantees, &verification, &written.followed);
         settled.map(drop)
     }
 }

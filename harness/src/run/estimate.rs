@@ -4,10 +4,10 @@
 //! warm-ups stop when they reach it.
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Durability, Usage};
+use walrus_drivers::{Ceiling, Durability};
 
-use crate::plan::profile::{Profile, RowName};
-use crate::plan::workload::Kind;
+use crate::plan::case::Kind;
+use crate::plan::profile::{Profile, RowName, needs_warm_up};
 use crate::plan::{Block, Plan, page_cache_bytes};
 use crate::run::WARM_PASSES;
 use crate::run::warm_up::WarmUp;
@@ -106,50 +106,47 @@ fn preparation_s(profile: &Profile) -> f64 {
 /// Estimates the cost of one run of one row.
 pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let (case, load) = (&block.case, plan.load(&block.case, row));
-    let (replicas, longest_s) = (f64::from(case.nodes.min(3)), load.seconds.unwrap_or(0.0));
+    let (replicas, longest_s) = (f64::from(case.replicas), load.seconds.unwrap_or(0.0));
     let warm_up = WarmUp { window_s: plan.profile.warmup_window_s, s_max: plan.profile.warmup_s_max };
-    let model = CostModel::of(row, case.durability, jvm_start_s(plan, block, row)).on(case.nodes);
-    let compressed = case.stored_record_bytes() / case.record_bytes.mean();
+    let model = CostModel::of(row, case.durability, jvm_start_s(plan, block, row)).on(case.replicas);
+    let compressed = case.stored_record_bytes() / case.record_bytes().mean();
     let full_speed = match case.kind {
         Kind::Sustained => DEVICE_BYTES_PER_S / replicas,
         Kind::Transactions => TRANSACTIONS_BYTES_PER_S,
-        _ if case.usage == Usage::OffsetCommits => TRANSACTIONS_BYTES_PER_S,
-        _ if matches!(case.usage, Usage::Compressed(_)) => KEYED_BYTES_PER_S,
+        _ if case.offset_commits => TRANSACTIONS_BYTES_PER_S,
         _ if case.groups > 0 => KEYED_BYTES_PER_S / replicas / f64::from(case.groups).sqrt(),
+        Kind::Compaction => model.bytes_per_s,
+        _ if case.codec.is_some() => KEYED_BYTES_PER_S,
         _ => case.batch_bytes.map_or(model.bytes_per_s, |bytes| f64::from(bytes) * BATCHES_PER_S),
     };
-    let bytes_per_s = load.rate_per_s.map_or(full_speed, |rate| rate * case.record_bytes.mean());
+    let bytes_per_s = load.rate_per_s.map_or(full_speed, |rate| rate * case.record_bytes().mean());
     // The payload that retention keeps, which a ramp has to write first.
-    let kept = case.retention_bytes.map(|bytes| (bytes * case.replicas()) as f64 / replicas / compressed);
+    let kept = case.retention_bytes.map(|bytes| (bytes * case.partition_replicas()) as f64 / replicas / compressed);
     let ramp_bytes = kept.unwrap_or(0.0);
     let bytes = ramp_bytes + (bytes_per_s * longest_s).min(load.payload_bytes.map_or(f64::MAX, |bytes| bytes as f64));
-    let backlog = case.backlog_bytes as f64;
+    let backlog = plan.backlog_bytes(case) as f64;
     let load_s = ramp_bytes / full_speed + (bytes - ramp_bytes) / bytes_per_s + backlog / KEYED_BYTES_PER_S;
     let drain_s = if case.kind == Kind::Queue { longest_s } else { 0.0 };
     let reads = match case.kind {
-        _ if matches!(row.system.as_str(), "null" | "raw") => 0.0,
+        _ if row.ceiling().is_some() => 0.0,
         Kind::ReadWarm => 1.0 + f64::from(WARM_PASSES) / 3.0,
         Kind::ReadCold => 2.0,
         Kind::Compaction => 3.0,
         _ => 1.0,
     };
     let read_s = drain_s + reads * (0.5 + (bytes.min(kept.unwrap_or(bytes)) + backlog) / READ_BYTES_PER_S);
-    let offloaded = if case.has_bucket { backlog } else { 0.0 };
+    let offloaded = if case.tiered { backlog } else { 0.0 };
     let written_bytes = (bytes + backlog + offloaded) * compressed * model.amplification;
     let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
-    let load_warm_up_s = if is_jvm(row) { warm_up.likely_s() / f64::from(block.rounds) } else { 0.0 };
+    let load_warm_up_s = if needs_warm_up(&row.system) { warm_up.likely_s() / f64::from(block.rounds) } else { 0.0 };
     let read_into_cache = if case.kind == Kind::ReadCold { bytes } else { 0.0 };
     let warming_s = (page_cache_bytes(case, &load) as f64 + read_into_cache) / WARMED_BYTES_PER_S + load_warm_up_s;
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
     Estimate {
         seconds: model.start_s + f64::from(case.partitions) * PARTITION_S + warming_s + load_s + read_s + writeback_s,
         written_bytes,
-        held_bytes: held_bytes.max(if is_jvm(row) { warm_up.disk_bytes() } else { 0.0 }),
+        held_bytes: held_bytes.max(if needs_warm_up(&row.system) { warm_up.disk_bytes() } else { 0.0 }),
     }
-}
-
-fn is_jvm(row: &RowName) -> bool {
-    row.system.starts_with("kafka")
 }
 
 /// Returns the maximum payload of a load in bytes, or 0 if retention bounds it, the system is `null`, or the load
@@ -163,7 +160,8 @@ fn payload_max(load: &Load) -> f64 {
 /// rounds, except in a failover.
 fn jvm_start_s(plan: &Plan, block: &Block, row: &RowName) -> f64 {
     let mut uses = plan.blocks.iter().flat_map(|block| block.rows.iter().map(move |row| (block, row)));
-    let first = uses.find(|(other, other_row)| other.broker(other_row) == block.broker(row));
+    let broker = block.broker(row);
+    let first = uses.find(|(other, other_row)| other.broker(other_row) == broker);
     if !first.is_some_and(|(first, first_row)| std::ptr::eq(first, block) && first_row == row) {
         return 2.0;
     }
@@ -172,9 +170,9 @@ fn jvm_start_s(plan: &Plan, block: &Block, row: &RowName) -> f64 {
 }
 
 impl CostModel {
-    /// Scales the model to `nodes` nodes on one machine, each storing a replica.
-    fn on(self, nodes: u32) -> CostModel {
-        let replicas = f64::from(nodes.min(3));
+    /// Scales the model to this many replicas on one machine.
+    fn on(self, replicas: u32) -> CostModel {
+        let replicas = f64::from(replicas);
         CostModel {
             start_s: self.start_s * replicas.sqrt(),
             bytes_per_s: self.bytes_per_s / replicas,
@@ -194,10 +192,10 @@ impl CostModel {
     fn of(row: &RowName, durability: Durability, jvm_start_s: f64) -> CostModel {
         let is_vanilla = row.variant.contains("vanilla");
         let (start_s, bytes_per_s, amplification) = match row.system.as_str() {
-            "null" => (0.2, 4e9, 0.0),
-            "raw" => (0.3, 1.3e9, 1.0),
+            _ if row.ceiling() == Some(Ceiling::Generator) => (0.2, 4e9, 0.0),
+            _ if row.is_raw() => (0.3, 1.3e9, 1.0),
             "walrus" | "walrus-kafka" | "walrus-embedded" | BASELINE => (0.5, 900e6, 1.1),
-            "kafka" | "kafka-java" => (jvm_start_s, 550e6, 1.1),
+            system if needs_warm_up(system) => (jvm_start_s, 550e6, 1.1),
             "rocksdb" if is_vanilla => (0.5, 60e6, 2.2),
             "rocksdb" => (0.5, 200e6, 2.2),
             _ => (0.5, 180e6, 1.2),
@@ -242,7 +240,7 @@ mod tests {
                 let load = plan.load(&block.case, row);
                 let offered = load.rate_per_s.map(|rate| rate * load.seconds.unwrap() * load.record_bytes.mean());
                 let payload = load.payload_bytes.map(|bytes| bytes as f64).or(offered);
-                let replicas = f64::from(block.case.nodes.min(3));
+                let replicas = f64::from(block.case.replicas);
                 let held =
                     block.case.disk_bytes_max().map(|bytes| bytes as f64).or(payload.map(|bytes| bytes * replicas));
                 let is_small = row.system == "null" || block.case.kind == Kind::Transactions;

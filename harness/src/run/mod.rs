@@ -30,7 +30,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use walrus_drivers::{Deployment, Durability, Server, Setup, System, Tools, Usage, registry, slow_fsync};
+use walrus_drivers::{Deployment, Durability, Guarantees, Server, Setup, System, Tools, registry, slow_fsync};
 
 use self::backlog::Backlog;
 use self::warm_servers::WarmServers;
@@ -39,9 +39,10 @@ use crate::error::{RunError, check_stop};
 use crate::host::meter::Meter;
 use crate::host::proc::Device;
 use crate::plan::Block;
+use crate::plan::case::{Case, Kind};
 use crate::plan::profile::RowName;
-use crate::plan::workload::{Case, Kind};
-use crate::results::csv::{LatencyRow, LoadMode, SummaryRow, ThroughputRow};
+use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
+use crate::results::flags::{Flag, Flags};
 use crate::run::worker::Worker;
 use crate::{host, plan};
 use walrus_worker::protocol::{Drained, Event, Job, Load, Spec};
@@ -49,7 +50,7 @@ use walrus_worker::verify::{AckedSet, Verification};
 
 /// Passes of a warm read, in which one pass may take only a quarter of a second.
 pub const WARM_PASSES: u32 = 5;
-/// Readers per core that verify nearly empty partitions. Each spends most of its time waiting for the broker.
+/// Readers per core that verify many partitions. Each spends most of its time waiting for the broker.
 const SPARSE_READERS_PER_CORE: u32 = 8;
 
 /// The environment shared by all runs.
@@ -82,8 +83,10 @@ pub struct Task {
     pub kill: bool,
     /// The load to apply. In a read case, this writes the records that are read.
     pub load: Load,
+    /// Payload bytes of the topic that is read beside the load, if the case has one.
+    pub backlog_bytes: u64,
     /// The initial flags of the summary row.
-    pub flags: Vec<String>,
+    pub flags: Flags,
 }
 
 impl Task {
@@ -98,6 +101,7 @@ impl Task {
             block.case.key(),
             format!("{}-{deployment}", row.system),
             row.variant.clone(),
+            if row.is_control { "control".to_owned() } else { String::new() },
             place.to_owned(),
             format!("r{round}"),
         ];
@@ -110,7 +114,8 @@ impl Task {
             round,
             kill: false,
             load: Load::default(),
-            flags: Vec::new(),
+            backlog_bytes: 0,
+            flags: Flags::default(),
         }
     }
 }
@@ -142,8 +147,8 @@ pub fn run(env: &Env, servers: &mut WarmServers, task: &Task) -> Result<Outcome,
                 // records were verified. Other errors, such as a crashed harness worker, say nothing about its
                 // durability.
                 let is_its_own = matches!(error, RunError::System(_));
-                if is_its_own && outcome.summary.has_flag("killed") && !outcome.summary.verified {
-                    outcome.summary.add_flag("disproved");
+                if is_its_own && outcome.summary.flags.has(Flag::Killed) && !outcome.summary.verified {
+                    outcome.summary.flags.add(Flag::Disproved);
                 }
                 outcome.summary.verified = false;
             }
@@ -164,10 +169,14 @@ fn clean(dir: &Path) -> Result<(), RunError> {
 fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outcome) -> Result<(), RunError> {
     let system = registry::find(&env.tools, &task.row.system, task.row.deployment)
         .ok_or_else(|| RunError::System(unknown(&task.row.system)))?;
+    outcome.summary.client = system.client(&task.row.words());
+    outcome.summary.ceiling = system.ceiling();
+
     let setup = setup::setup(env, task)?;
+    let guarantees = system.guarantees(&setup)?;
     // A failover run has already killed a node, and verification reads from the remaining two.
     let kill = task.kill && task.case.kind != Kind::Failover;
-    let mut run = Run { env, task, system: system.as_ref(), setup, kill };
+    let mut run = Run { env, task, system: system.as_ref(), setup, guarantees, kill };
     if let Some(cluster) = env.tools.clusters.iter().find(|cluster| cluster.name == task.row.system) {
         run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
         return run.measure_remote(cluster, servers.warm_up.s_max, outcome);
@@ -202,6 +211,7 @@ struct Run<'a> {
     task: &'a Task,
     system: &'a dyn System,
     setup: Setup,
+    guarantees: Guarantees,
     kill: bool,
 }
 
@@ -221,9 +231,9 @@ impl Run<'_> {
         if self.task.case.kind == Kind::Compaction {
             return self.measure_compaction(server, outcome);
         }
-        let reads = self.task.case.kind.load_mode() == LoadMode::Read;
+        let reads = self.task.case.kind.is_read();
         let loaded = self.load(server, outcome, reads)?;
-        if is_unverifiable(&self.task.row) {
+        if self.system.ceiling().is_some() {
             return if reads {
                 Err(RunError::System("this system stores nothing that can be read".into()))
             } else {
@@ -231,12 +241,13 @@ impl Run<'_> {
             };
         }
         let (verification, settled) = self.verify(loaded.acked_sets)?;
-        row::record_verification(&mut outcome.summary, &verification, &loaded.followed);
+        row::record_verification(&mut outcome.summary, self.guarantees, &verification, &loaded.followed);
         let settle_s = settled?;
         if reads {
             return self.read(server, loaded.records, outcome);
         }
-        row::record_settle_time(&mut outcome.summary, settle_s);
+        // The time is not measured, because other systems leave the same work to kernel writeback.
+        outcome.summary.settle_s += settle_s;
         Ok(())
     }
 
@@ -276,9 +287,7 @@ impl Run<'_> {
         };
         let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, &mut on_sample)?;
         let mut reading = meter.read();
-        if held_bytes > 0 {
-            outcome.summary.add_flag(&format!("disk_mb={}", held_bytes / 1_000_000));
-        }
+        outcome.summary.peak_disk_mb = (held_bytes > 0).then(|| held_bytes as f64 / 1e6);
         if let Some(backlog) = backlog {
             backlog.finish(&mut outcome.summary)?;
         }
@@ -289,7 +298,7 @@ impl Run<'_> {
             }
             // An embedded worker holds the data. A networked one may not exit cleanly without its server.
             worker.kill()?;
-            outcome.summary.add_flag("killed");
+            outcome.summary.flags.add(Flag::Killed);
         } else {
             settle_s = watch::settle(&mut worker)?;
             reading = meter.read();
@@ -310,7 +319,7 @@ impl Run<'_> {
     fn go(&self, worker: &mut Worker, server: Option<&dyn Server>) -> Result<Meter, RunError> {
         let server_pids = server.map(Server::pids);
         let is_slowed = |pids: &Vec<u32>| pids.iter().all(|pid| slow_fsync::applies_to(*pid));
-        if self.task.case.has_slow_fsync && !server_pids.as_ref().is_some_and(is_slowed) {
+        if self.task.case.slow_fsync && !server_pids.as_ref().is_some_and(is_slowed) {
             return Err(RunError::System("failed to confirm that the system's fsyncs are delayed".into()));
         }
         if server.is_some() {
@@ -324,7 +333,7 @@ impl Run<'_> {
     /// Reads everything back in a new worker. Returns the verification result and, after a kill, the seconds that the
     /// system needed to finish its background work.
     fn verify(&self, acked_sets: Vec<AckedSet>) -> Result<(Verification, Result<f64, RunError>), RunError> {
-        let threads = self.env.cores * if self.setup.usage == Usage::Sparse { SPARSE_READERS_PER_CORE } else { 1 };
+        let threads = self.env.cores * if self.task.case.has_many_partitions() { SPARSE_READERS_PER_CORE } else { 1 };
         let spec = self.spec(Job::Verify { acked_sets, threads, kept_min: self.task.case.kept_min() });
         let mut worker = Worker::spawn(&spec, None)?;
         let timeout = WORKER_TIMEOUT + Duration::from_mins(10);
@@ -362,7 +371,7 @@ impl Run<'_> {
     fn evict(&self, row: &mut SummaryRow) -> Result<(), RunError> {
         host::quiesce()?;
         let left_pct = host::page_cache::evict(&self.setup.data_dir)?;
-        row.add_flag(&format!("cached_pct={left_pct:.1}"));
+        row.cached_pct = Some(left_pct);
         if left_pct > host::page_cache::CACHED_PCT_MAX {
             return Err(RunError::System(format!("{left_pct:.0} % of the files stayed in the page cache")));
         }
@@ -376,9 +385,4 @@ fn all_read(drained: &Drained) -> Result<(), RunError> {
         0 => Ok(()),
         missing => Err(RunError::System(format!("read {} of {} records", drained.records, drained.records + missing))),
     }
-}
-
-/// Returns true for the ceilings, which store nothing that can be read back.
-fn is_unverifiable(row: &RowName) -> bool {
-    matches!(row.system.as_str(), "null" | "raw")
 }

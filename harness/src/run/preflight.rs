@@ -10,7 +10,7 @@ use walrus_worker::meminfo;
 
 use crate::host::mount::{Mount, free_bytes};
 use crate::host::proc::MachineCpu;
-use crate::plan::profile::natural_deployment;
+use crate::plan::profile::{natural_deployment, needs_warm_up};
 use crate::plan::{Plan, settings};
 use crate::run;
 use crate::run::estimate::{self, Estimate};
@@ -71,7 +71,7 @@ fn disk(estimate: &Estimate, dir: &Path) -> Option<Finding> {
 
 fn memory(plan: &Plan) -> Option<Finding> {
     let available = meminfo::bytes("MemAvailable");
-    let brokers = plan.blocks.iter().filter(|block| block.rows.iter().any(|row| row.system.starts_with("kafka")));
+    let brokers = plan.blocks.iter().filter(|block| block.rows.iter().any(|row| needs_warm_up(&row.system)));
     let more_brokers = brokers.map(|block| u64::from(block.case.nodes - 1)).max().unwrap_or(0);
     // A burst is in the client's prebuilt batches and in the page cache.
     let needed = MEMORY_BYTES_MIN + 2 * plan.burst_bytes + more_brokers * BROKER_BYTES;

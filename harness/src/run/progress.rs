@@ -29,7 +29,7 @@ pub(crate) fn after_block(
     results::point_latest_at(out);
     let (done, rest) = plan.blocks.split_at(index + 1);
     let mut text = if index == 0 { format!("\n{}\n", report::first_chart(out)?) } else { String::new() };
-    text.push_str(&report::answers(out, &RowKey::of(row).case())?);
+    text.push_str(&report::answers(out, &RowKey::of(row).case_key())?);
     let blocks_s = pace.likely_s(rest.iter().map(|block| estimate::of_block(plan, block).seconds).sum());
     let minutes = ((blocks_s + crate::plan::survival::seconds(&plan.survival)) / 60.0).ceil();
     if minutes > 0.0 {

@@ -15,9 +15,8 @@ use walrus_worker::meminfo;
 
 use crate::host::mount::{Mount, free_bytes};
 use crate::host::{Throttle, proc};
-use crate::plan::{Plan, resume, settings};
+use crate::plan::{MODEL, Plan, resume, settings};
 use crate::results;
-use crate::results::csv::SummaryRow;
 use crate::results::{ENV_FILE, ReportError, csv};
 use crate::run::Env;
 
@@ -87,7 +86,7 @@ impl ResumeState {
         let key = |name: &str| keys.iter().flatten().copied().find(|key| raw_name(*key) == name);
         let setting = |(name, table): (&String, &Value)| Some((key(name)?, toml::Table::deserialize(table).ok()?));
         Ok(ResumeState {
-            rows: csv::read::<SummaryRow>(&out.join(csv::SUMMARY_FILE))?.len(),
+            rows: csv::read_summary(out)?.len(),
             burst_bytes: env["page_cache"]["burst_bytes"].as_u64(),
             raw_settings: found.filter_map(setting).collect(),
         })
@@ -200,7 +199,7 @@ fn licences(env: &Env) -> BTreeMap<String, Value> {
 fn system_settings(env: &Env) -> BTreeMap<String, Value> {
     let of = |name: &str| {
         let cluster = env.tools.clusters.iter().find(|cluster| cluster.name == name);
-        let mut table = settings::read(env.tools.systems_dir.as_deref(), cluster.map_or(name, |_| "kafka")).ok()?;
+        let mut table = settings::read(env.tools.systems_dir.as_deref(), cluster.map_or(name, |_| MODEL)).ok()?;
         table.retain(|name, _| settings::is_profile(name));
         // The fingerprint then prevents resuming a run with another cluster or replication factor. A checksum
         // stands for the addresses, because the settings are published.

@@ -7,6 +7,7 @@ use walrus_drivers::remote::RemoteCluster;
 use super::watch::{WORKER_TIMEOUT, wait_ready};
 use super::{Outcome, Run, warm_up};
 use crate::error::RunError;
+use crate::results::flags::Flag;
 use crate::run::worker::Worker;
 use walrus_worker::protocol::{Event, Job, Load};
 
@@ -27,8 +28,9 @@ impl Run<'_> {
     ) -> Result<(), RunError> {
         self.kill = false;
         let row = &mut outcome.summary;
-        row.add_flag("external");
-        (row.nodes, row.replicas) = (cluster.brokers, cluster.replicas);
+        row.flags.add(Flag::External);
+        row.case.nodes = cluster.brokers;
+        row.case.replicas = cluster.replicas;
         let topics = self.setup.topics.clone();
         let named = |phase: &str| topics.iter().map(|topic| format!("{}{phase}{topic}", cluster.prefix)).collect();
         if self.task.round == 1 && warm_up_s_max > 0.0 {
@@ -43,8 +45,8 @@ impl Run<'_> {
         // These were measured on the client's machine.
         (row.peak_rss_mb, row.disk_bytes_per_payload_byte, row.device_flushes) = (None, None, None);
         let client_cores = row.cpu_s_per_million_client.unwrap_or(0.0) * row.records_per_s / 1e6;
-        if !row.has_flag("client-bound") && client_cores > CLIENT_BOUND_SHARE * f64::from(self.env.cores) {
-            row.add_flag("client-bound");
+        if client_cores > CLIENT_BOUND_SHARE * f64::from(self.env.cores) {
+            row.flags.add(Flag::ClientBound);
         }
         measured.and(warm_up::remove_topics(self.system, &self.setup))
     }

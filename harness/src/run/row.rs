@@ -1,12 +1,14 @@
 //! Builds a row of `summary.csv` from the worker's results and the kernel's counters.
 
-use walrus_drivers::Durability;
+use walrus_drivers::walrus::BASELINE;
+use walrus_drivers::{Ceiling, Durability, Guarantees};
 
 use super::{Outcome, Run, Task};
 use crate::host::meter::Reading;
 use crate::host::proc::Device;
-use crate::plan::workload::Kind;
-use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
+use crate::plan::case::Kind;
+use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
+use crate::results::flags::Flag;
 use walrus_worker::histogram;
 use walrus_worker::protocol::{Drained, Load};
 use walrus_worker::ramp::WAIT_S_MAX;
@@ -26,7 +28,7 @@ impl Run<'_> {
         if drained.records == 0 && row.error.is_empty() {
             row.error = "no record was acknowledged".into();
         }
-        record_settle_time(row, settle_s);
+        row.settle_s = settle_s;
         row.p50_us = histogram::at(&drained.latency_us, 50.0);
         row.p99_us = histogram::at(&drained.latency_us, 99.0);
         row.p999_us = histogram::at(&drained.latency_us, 99.9);
@@ -39,38 +41,28 @@ impl Run<'_> {
             (row.cpu_s_per_million_server, row.disk_bytes_per_payload_byte, row.peak_rss_mb) = (None, None, None);
         }
         if task.case.kind == Kind::Transactions {
-            row.add_flag(&format!("commits_per_s={:.1}", row.records_per_s / f64::from(task.case.partitions)));
+            row.commits_per_s = Some(row.records_per_s / f64::from(task.case.partitions));
         }
         if task.case.kind == Kind::Compaction {
             reading.fill_compaction(row);
         }
-        if task.case.has_slow_fsync {
+        if task.case.slow_fsync {
             reading.fill_slow_fsync(row);
         }
-        if let (Kind::Queue, Some(cpu_s)) = (task.case.kind, row.cpu_s_per_million_server) {
-            row.add_flag(&format!("records_per_cpu_s={:.0}", 1e6 / cpu_s));
+        if task.case.kind == Kind::Queue {
+            row.records_per_cpu_s = row.cpu_s_per_million_server.map(|cpu_s| 1e6 / cpu_s);
         }
         if is_saturated(row, self.env.cores) {
-            row.add_flag("saturated");
+            row.flags.add(Flag::Saturated);
         }
-        if let Some(ramp) = drained.ramp {
-            row.add_flag(&format!("ramp_s={:.1}", ramp.seconds));
-        }
-        if let Some(us) = drained.quiet_p99_us {
-            row.add_flag(&format!("quiet_p99_us={us:.0}"));
-        }
+        row.ramp_s = drained.ramp.map(|ramp| ramp.seconds);
+        row.quiet_p99_us = drained.quiet_p99_us;
         if let Some(flag) = limit(&task.load, task.case.kind, drained) {
-            row.add_flag(flag);
+            row.flags.add(flag);
         }
-        if drained.rejected > 0 {
-            row.add_flag(&format!("refused={}", drained.rejected));
-        }
-        if let Some(ms) = drained.longest_pause_ms {
-            row.add_flag(&format!("gap_ms={ms:.0}"));
-        }
-        if let Some(late) = histogram::at(&drained.lateness_us, 99.0) {
-            row.add_flag(&format!("late_p99_us={late:.0}"));
-        }
+        row.rejected_records = drained.rejected;
+        row.gap_ms = drained.longest_pause_ms;
+        row.late_p99_us = histogram::at(&drained.lateness_us, 99.0);
         if task.case.durability == Durability::Synced {
             self.require_flushes(row);
         }
@@ -80,7 +72,7 @@ impl Run<'_> {
             .iter()
             .map(|&(percentile, latency_us)| LatencyRow {
                 run_id: task.run_id.clone(),
-                offered_per_s: task.case.rate_per_s,
+                offered_per_s: task.load.rate_per_s,
                 achieved_per_s,
                 percentile,
                 latency_us,
@@ -95,11 +87,10 @@ impl Run<'_> {
         if flushes == 0 && !is_counted {
             return;
         }
-        let per_1000 = flushes as f64 * 1000.0 / row.records_acked.max(1) as f64;
-        row.add_flag(&format!("flushes_per_1000={per_1000:.2}"));
-        if flushes == 0 && row.error.is_empty() && self.task.row.system != "null" {
+        row.flushes_per_1000_records = Some(flushes as f64 * 1000.0 / row.records_acked.max(1) as f64);
+        if flushes == 0 && row.error.is_empty() && row.ceiling != Some(Ceiling::Generator) {
             row.error = "the device saw no flush, so the writes were not fsynced".into();
-            row.add_flag("disproved");
+            row.flags.add(Flag::Disproved);
         }
     }
 }
@@ -109,10 +100,10 @@ fn is_saturated(row: &SummaryRow, cores: u32) -> bool {
     let client_cores = row.cpu_s_per_million_client.unwrap_or(0.0) * row.records_per_s / 1e6;
     let server_cores = row.server_cores().unwrap_or(0.0);
     let is_full = |used: f64, cpus: usize| used > SATURATED_SHARE * cpus as f64;
-    let split = crate::host::cores::split().filter(|_| row.has_flag("pinned"));
+    let split = crate::host::cores::split().filter(|_| row.flags.has(Flag::Pinned));
     let is_one_side_full = split
         .is_some_and(|split| is_full(client_cores, split.clients.len()) || is_full(server_cores, split.servers.len()));
-    row.offered_per_s.is_some() && (is_one_side_full || is_full(client_cores + server_cores, cores as usize))
+    row.case.kind.has_rate() && (is_one_side_full || is_full(client_cores + server_cores, cores as usize))
 }
 
 /// Fills in the record counts and the throughput of the part after the ramp.
@@ -127,27 +118,18 @@ fn rates(row: &mut SummaryRow, drained: &Drained) {
 }
 
 /// Returns a flag if a timed run hit its volume limit, or a fixed volume or a ramp hit its time limit.
-fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<&'static str> {
+fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<Flag> {
     if let Some(ramp) = drained.ramp {
         let extra_s = drained.duration_s - ramp.seconds - load.seconds.unwrap_or(0.0);
-        return (ramp.seconds.max(extra_s) >= WAIT_S_MAX).then_some("time-limit");
+        return (ramp.seconds.max(extra_s) >= WAIT_S_MAX).then_some(Flag::TimeLimit);
     }
     if matches!(kind, Kind::Compaction | Kind::Queue) {
         return None;
     }
     if kind == Kind::Timed {
-        return load.seconds.is_some_and(|seconds| drained.duration_s < 0.95 * seconds).then_some("disk-limit");
+        return load.seconds.is_some_and(|seconds| drained.duration_s < 0.95 * seconds).then_some(Flag::DiskLimit);
     }
-    load.payload_bytes.is_some_and(|bytes| drained.bytes < bytes / 100 * 95).then_some("time-limit")
-}
-
-/// Records how long the system flushed and compacted after its last acknowledgement. That time is not measured, because
-/// other systems leave the same work to kernel writeback, which is not waited for either.
-pub(super) fn record_settle_time(row: &mut SummaryRow, settle_s: f64) {
-    // Most systems have no background work.
-    if settle_s >= 0.01 {
-        row.add_flag(&format!("settle_s={settle_s:.2}"));
-    }
+    load.payload_bytes.is_some_and(|bytes| drained.bytes < bytes / 100 * 95).then_some(Flag::TimeLimit)
 }
 
 /// Returns the highest rate between two samples, ignoring a short final interval.
@@ -169,96 +151,55 @@ fn peak(curve: &[ThroughputRow]) -> Option<f64> {
 }
 
 /// Records in the row what reading back found, and what the consumers that `followed` the load did.
-pub(super) fn record_verification(row: &mut SummaryRow, verification: &Verification, followed: &Verification) {
-    if verification.expired > 0 {
-        row.add_flag(&format!("expired={}", verification.expired));
-    }
-    if let Err(why) = followed.verdict() {
+pub(super) fn record_verification(
+    row: &mut SummaryRow,
+    guarantees: Guarantees,
+    stored: &Verification,
+    followed: &Verification,
+) {
+    row.expired_records = stored.expired;
+    row.duplicate_records = stored.duplicates;
+    row.reordered_records = stored.reordered;
+    row.unacked_stored_records = stored.unacked_stored;
+    row.redelivered_records = followed.duplicates;
+
+    // A consumer may receive a record again after a rebalance, whatever the producer promises.
+    let of_consumers = Guarantees { is_idempotent: false, is_transactional: false, ..guarantees };
+    if let Err(why) = followed.check(of_consumers) {
         row.error = format!("at the live consumers, {why}");
-        return row.add_flag("disproved");
+        return row.flags.add(Flag::Disproved);
     }
-    row.duplicates = verification.duplicates;
-    if verification.unacked_stored > 0 {
-        row.add_flag(&format!("unacked-stored={}", verification.unacked_stored));
+    if let Err(why) = stored.check(guarantees) {
+        let is_killed = row.flags.has(Flag::Killed);
+        row.error = if is_killed { format!("durability violated after SIGKILL and restart: {why}") } else { why };
+        return row.flags.add(Flag::Disproved);
     }
-    if followed.duplicates > 0 {
-        row.add_flag(&format!("redelivered={}", followed.duplicates));
+
+    // These violate no guarantee, but the row did not measure what its case says.
+    if row.case.kind == Kind::Compaction && stored.unacked_stored > 0 {
+        row.error = format!("compaction left {} overwritten records", stored.unacked_stored);
+    } else if stored.without_codec > stored.records / RECORDS_PER_UNCOMPRESSED {
+        row.error = format!("{} records are not stored with the case's codec", stored.without_codec);
+    } else {
+        row.verified = true;
     }
-    let is_transactional = row.workload.starts_with("transactions");
-    let is_idempotent = row.workload.starts_with("typical")
-        || is_transactional
-        || matches!(
-            row.workload.as_str(),
-            "compaction" | "quiet-partitions" | "trickle-slow-fsync" | "offsets-slow-fsync"
-        )
-        || row.variant.split('-').any(|word| matches!(word, "light" | "idempotent"));
-    let verdict = match (verification.duplicates, verification.unacked_stored) {
-        (count @ 1.., _) if is_idempotent => Err(format!("{count} records of idempotent producers were stored twice")),
-        (_, count @ 1..) if is_transactional => Err(format!("{count} aborted records were read")),
-        // Keeping a record violates no guarantee, but the measured time does not cover the whole work.
-        (_, count @ 1..) if row.workload == "compaction" && verification.verdict().is_ok() => {
-            row.error = format!("compaction left {count} overwritten records");
-            return;
-        }
-        _ => verification.verdict(),
-    };
-    let Err(why) = verdict else {
-        // A wrong codec violates no guarantee, but the row did not measure what its name says.
-        row.verified = verification.without_codec <= verification.records / RECORDS_PER_UNCOMPRESSED;
-        if !row.verified {
-            row.error = format!("{} records are not stored with the case's codec", verification.without_codec);
-        }
-        return;
-    };
-    let is_killed = row.has_flag("killed");
-    row.error = if is_killed { format!("durability violated after SIGKILL and restart: {why}") } else { why };
-    row.add_flag("disproved");
 }
 
 /// Returns a row without measurements, which is also the result if the system cannot run.
 pub(super) fn blank_row(task: &Task) -> SummaryRow {
-    let case = &task.case;
-    let mut flags = task.flags.clone();
-    flags.extend(case.queue().map(|queue| format!("workers={} poll_records={}", queue.workers, queue.poll_records)));
-    flags.extend(case.batch_bytes.map(|bytes| format!("batch_bytes={bytes}")));
+    let row = &task.row;
+    let twin = if row.is_control { Some(Twin::Control) } else { (row.system == BASELINE).then_some(Twin::Baseline) };
     SummaryRow {
         run_id: task.run_id.clone(),
         workload: task.workload.clone(),
-        system: task.row.system.clone(),
-        variant: task.row.variant.clone(),
-        deployment: task.row.deployment,
-        durability: case.durability,
-        producers: case.producers,
-        topics: case.topics,
-        record_bytes_mean: case.record_bytes.mean(),
-        in_flight: case.in_flight(),
-        repeat: task.round,
-        duration_s: 0.0,
-        records_acked: 0,
-        records_per_s: 0.0,
-        payload_mb_per_s: 0.0,
-        p50_us: None,
-        p99_us: None,
-        p999_us: None,
-        cpu_s_per_million_client: None,
-        cpu_s_per_million_server: None,
-        disk_bytes_per_payload_byte: None,
-        peak_rss_mb: None,
-        ceiling_pct: None,
-        verified: false,
-        error: String::new(),
-        load_mode: case.kind.load_mode(),
-        offered_per_s: case.rate_per_s,
-        p9999_us: None,
-        peak_records_per_s: None,
-        nodes: case.nodes,
-        replicas: case.nodes.min(3),
-        warmup_s: 0.0,
-        payload_bytes_total: 0,
-        device_flushes: None,
-        steal_pct: None,
-        duplicates: 0,
-        flags: flags.join(" "),
+        system: row.system.clone(),
+        variant: row.variant.clone(),
+        deployment: row.deployment,
+        twin,
+        round: task.round,
+        flags: task.flags.clone(),
+        case: task.case.clone(),
+        ..SummaryRow::default()
     }
 }
 
@@ -276,79 +217,72 @@ mod tests {
     fn a_run_that_hits_the_wrong_limit_is_flagged() {
         let load = Load { seconds: Some(8.0), payload_bytes: Some(1000), ..Load::default() };
         let ended = |kind, bytes, duration_s| limit(&load, kind, &Drained { duration_s, bytes, ..Drained::default() });
-        assert_eq!(ended(Kind::Timed, 1000, 5.0), Some("disk-limit"));
+        assert_eq!(ended(Kind::Timed, 1000, 5.0), Some(Flag::DiskLimit));
         assert_eq!(ended(Kind::Timed, 990, 8.0), None);
-        assert_eq!(ended(Kind::Burst, 900, 8.0), Some("time-limit"));
+        assert_eq!(ended(Kind::Burst, 900, 8.0), Some(Flag::TimeLimit));
         assert_eq!(ended(Kind::Burst, 1000, 5.0), None);
     }
 
     #[test]
     fn only_a_fixed_rate_that_needs_nearly_all_cores_is_saturated() {
-        let mut row = plain_row("latency", "kafka", "tuned", 1e5);
+        let mut row = plain_row("writes-burst", "kafka", "tuned", 1e5);
         (row.cpu_s_per_million_client, row.cpu_s_per_million_server) = (Some(6.0), Some(12.0));
         assert!(!is_saturated(&row, 2), "a closed loop");
-        row.offered_per_s = Some(1e5);
+        row.case.kind = Kind::Tail;
         assert!(is_saturated(&row, 2) && !is_saturated(&row, 4));
     }
 
-    #[test]
-    fn duplicates_fail_only_rows_with_idempotent_producers() {
-        let verifies = |workload, variant| {
-            let mut row = SummaryRow { verified: false, ..plain_row(workload, "kafka", variant, 1.0) };
-            let stored = Verification { duplicates: 1, ..Verification::default() };
-            record_verification(&mut row, &stored, &Verification::default());
-            row.verified
-        };
-        assert!(verifies("writes-burst", "tuned"));
-        assert!(!verifies("writes-burst", "light-tuned") && !verifies("typical", "tuned"));
+    const PASSED: (bool, bool) = (true, false);
+    const FAILED: (bool, bool) = (false, false);
+    const DISPROVED: (bool, bool) = (false, true);
+
+    /// Returns whether a row with these findings is valid, and whether it is disproved.
+    fn outcome(kind: Kind, guarantees: Guarantees, stored: &Verification, followed: &Verification) -> (bool, bool) {
+        let mut row = SummaryRow::default();
+        row.case.kind = kind;
+        record_verification(&mut row, guarantees, stored, followed);
+        (row.is_valid(), row.is_disproved())
     }
 
     #[test]
-    fn an_aborted_or_overwritten_record_that_is_read_fails_the_row() {
-        let outcome = |workload| {
-            let mut row = SummaryRow { verified: false, ..plain_row(workload, "kafka", "tuned", 1.0) };
-            let stored = Verification { unacked_stored: 1, ..Verification::default() };
-            record_verification(&mut row, &stored, &Verification::default());
-            (row.is_valid(), row.is_disproved())
-        };
-        assert_eq!(
-            ["typical", "transactions", "transactions-slow-fsync", "compaction"].map(outcome),
-            [(true, false), (false, true), (false, true), (false, false)]
-        );
+    fn a_finding_fails_a_row_only_if_the_producer_promises_to_prevent_it() {
+        let nothing = Guarantees { is_ordered: false, ..Guarantees::ORDERED };
+        let clean = Verification::default;
+        for (stored, promise) in [
+            (Verification { duplicates: 1, ..clean() }, Guarantees { is_idempotent: true, ..nothing }),
+            (Verification { reordered: 1, ..clean() }, Guarantees { is_ordered: true, ..nothing }),
+            (Verification { unacked_stored: 1, ..clean() }, Guarantees { is_transactional: true, ..nothing }),
+        ] {
+            assert_eq!(outcome(Kind::Burst, nothing, &stored, &clean()), PASSED, "{stored:?}");
+            assert_eq!(outcome(Kind::Burst, promise, &stored, &clean()), DISPROVED, "{stored:?}");
+        }
+        let lost = Verification { missing: 1, ..clean() };
+        assert_eq!(outcome(Kind::Burst, nothing, &lost, &clean()), DISPROVED);
     }
 
     #[test]
-    fn a_row_fails_if_more_than_a_few_records_lack_its_codec() {
-        let outcome = |without_codec| {
-            let mut row = SummaryRow { verified: false, ..plain_row("codecs", "kafka", "tuned", 1.0) };
-            let stored = Verification { records: 1000, without_codec, ..Verification::default() };
-            record_verification(&mut row, &stored, &Verification::default());
-            (row.is_valid(), row.is_disproved())
-        };
-        assert_eq!([10, 11].map(outcome), [(true, false), (false, false)]);
+    fn a_row_fails_if_compaction_left_records_or_more_than_a_few_lack_the_codec() {
+        let clean = Verification::default;
+        let of = |kind, stored| outcome(kind, Guarantees::IDEMPOTENT, &stored, &clean());
+        assert_eq!(of(Kind::Compaction, Verification { unacked_stored: 1, ..clean() }), FAILED);
+        let uncompressed = |without_codec| of(Kind::Burst, Verification { records: 1000, without_codec, ..clean() });
+        assert_eq!([10, 11].map(uncompressed), [PASSED, FAILED]);
     }
 
     #[test]
-    fn a_fault_that_only_the_live_consumers_saw_fails_the_row() {
-        let mut row = SummaryRow { verified: false, ..plain_row("typical", "kafka", "tuned", 1.0) };
-        record_verification(
-            &mut row,
-            &Verification::default(),
-            &Verification { altered: 1, ..Verification::default() },
-        );
-        assert!(!row.is_valid() && row.is_disproved());
+    fn live_consumers_may_receive_a_record_twice_but_not_an_altered_one() {
+        let clean = Verification::default;
+        let of = |followed| outcome(Kind::Tail, Guarantees::IDEMPOTENT, &clean(), &followed);
+        assert_eq!(of(Verification { duplicates: 1, ..clean() }), PASSED);
+        assert_eq!(of(Verification { altered: 1, ..clean() }), DISPROVED);
     }
 
     #[test]
-    fn neither_the_ramp_nor_background_work_counts_toward_throughput() {
+    fn the_ramp_does_not_count_toward_throughput() {
         let mut row = plain_row("sustained", "rocksdb", "batch-tuned", 1.0);
         let ramp = Some(Totals { seconds: 1.0, records: 9000, bytes: 1_000_000 });
         rates(&mut row, &Drained { duration_s: 3.0, records: 10_000, bytes: 5_000_000, ramp, ..Drained::default() });
-        record_settle_time(&mut row, 3.0);
         assert_eq!((row.duration_s, row.records_per_s, row.payload_mb_per_s), (2.0, 500.0, 2.0));
-        assert_eq!(row.flags, "settle_s=3.00");
-        record_settle_time(&mut row, 0.001);
-        assert_eq!(row.flags, "settle_s=3.00", "a negligible time adds no flag");
     }
 
     #[test]

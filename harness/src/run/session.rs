@@ -18,7 +18,8 @@ use crate::error::{RunError, check_stop};
 use crate::plan::order::Order;
 use crate::plan::profile::RowName;
 use crate::plan::{Block, Plan};
-use crate::results::csv::{CsvError, LatencyRow, LoadMode, SummaryRow, ThroughputRow};
+use crate::results::csv::{CsvError, LatencyRow, SummaryRow, ThroughputRow};
+use crate::results::flags::Flag;
 use crate::results::{csv, labels};
 use crate::run;
 use crate::run::ceilings::fill_ceilings;
@@ -62,7 +63,7 @@ pub struct Session<'a> {
 impl<'a> Session<'a> {
     /// Opens `out`, resuming from any results it already holds.
     pub fn open(env: Env, plan: &'a Plan, out: &Path) -> Result<Session<'a>, SessionError> {
-        let rows: Vec<SummaryRow> = csv::read(&out.join(csv::SUMMARY_FILE))?;
+        let rows: Vec<SummaryRow> = csv::read_summary(out)?;
         let samples: Vec<ThroughputRow> = csv::read(&out.join(csv::THROUGHPUT_FILE))?;
         let sampled = samples.into_iter().map(|sample| sample.run_id).collect();
         let progress = ProgressBar::new(ticks(estimate::of_plan(plan).seconds));
@@ -169,7 +170,7 @@ impl<'a> Session<'a> {
         }
         let ids = tasks.into_iter().map(|task| task.run_id).collect();
         fill_ceilings(&mut self.rows, &ids);
-        Ok(csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?)
+        Ok(csv::write_summary(&self.out, &self.rows)?)
     }
 
     /// Discards the rows of an incomplete round, so that all of them run again. Rows are compared within a round and
@@ -207,7 +208,8 @@ impl<'a> Session<'a> {
     fn task(&self, block: &Block, row: &RowName, round: u32, place: &str) -> Task {
         Task {
             load: self.plan.load(&block.case, row),
-            flags: self.plan.fits_in_cache(&block.case).then(|| "fits-in-cache".to_owned()).into_iter().collect(),
+            backlog_bytes: self.plan.backlog_bytes(&block.case),
+            flags: self.plan.fits_in_cache(&block.case).then_some(Flag::FitsInCache).into_iter().collect(),
             ..Task::new(block, row, round, place)
         }
     }
@@ -216,9 +218,9 @@ impl<'a> Session<'a> {
     /// last of the rows that share it. No system is killed in a read case. The kill would precede the measurement, and
     /// that round would then measure a different thing than the others.
     fn is_killed<'r>(&self, block: &Block, row: &RowName, mut later: impl Iterator<Item = &'r RowName>) -> bool {
-        let writes = |block: &Block| block.case.kind.load_mode() != LoadMode::Read;
+        let writes = |block: &Block| !block.case.kind.is_read();
         if !self.needs_warm_up(row) {
-            return writes(block) && !matches!(row.system.as_str(), "null" | "raw");
+            return writes(block) && row.ceiling().is_none();
         }
         let shares = |other: &Block, other_row: &RowName| other.broker(other_row) == block.broker(row);
         let mut later_blocks = self.plan.blocks.iter().skip_while(|other| !std::ptr::eq(*other, block)).skip(1);
@@ -247,7 +249,7 @@ impl<'a> Session<'a> {
         // The rehearsal covers only the writes, so the first round may still find the JIT compiler busy. It then counts
         // as more warm-up. No later round is ever replaced, because choosing among results would bias the interval.
         let deadline = Instant::now() + Duration::from_secs_f64(self.plan.profile.warmup_s_max / 3.0);
-        let was_compiling = |row: &SummaryRow| row.error.is_empty() && row.has_flag("not-warm");
+        let was_compiling = |row: &SummaryRow| row.error.is_empty() && row.flags.has(Flag::NotWarm);
         while may_warm_up
             && block.rounds > 1
             && !task.kill
@@ -283,7 +285,7 @@ impl<'a> Session<'a> {
         csv::append(&self.out.join(csv::THROUGHPUT_FILE), &outcome.throughput)?;
         csv::append(&self.out.join(csv::LATENCY_FILE), &outcome.latencies)?;
         self.rows.push(outcome.summary);
-        Ok(csv::rewrite(&self.out.join(csv::SUMMARY_FILE), &self.rows)?)
+        Ok(csv::write_summary(&self.out, &self.rows)?)
     }
 
     fn log_update(&self, update: Result<String, crate::results::ReportError>) {
@@ -311,7 +313,7 @@ fn progress_line(label: &str, row: &SummaryRow) -> String {
     }
     let p99 = row.p99_us.map_or_else(String::new, |us| format!(", p99 {:.2} ms", us / 1000.0));
     let status = if row.verified { "verified" } else { "not verifiable" };
-    let rate = match row.flag_value("commits_per_s") {
+    let rate = match row.commits_per_s {
         Some(rate) => format!("{rate:.0} transactions/s"),
         None => format!("{:.0} records/s", row.records_per_s),
     };
@@ -365,7 +367,7 @@ mod tests {
         for task in rounds[0].iter().chain(&rounds[1][..3]) {
             session.save(outcome(&task.run_id, 1, 1.0)).unwrap();
         }
-        session.rows.last_mut().unwrap().flags = "killed disproved".into();
+        session.rows.last_mut().unwrap().flags.add(Flag::Disproved);
         assert!(session.left_s() < whole_s);
         for tasks in &rounds {
             session.discard_if_incomplete(tasks);
@@ -383,7 +385,8 @@ mod tests {
         let mut failed = outcome("a", 1, 1.0);
         failed.summary.error = "the worker crashed".into();
         let mut disproved = outcome("b", 2, 2.0);
-        (disproved.summary.error, disproved.summary.flags) = ("records are missing".into(), "killed disproved".into());
+        disproved.summary.error = "records are missing".into();
+        disproved.summary.flags.add(Flag::Disproved);
         first.save(failed).unwrap();
         first.save(disproved).unwrap();
         assert_eq!(["a", "b", "c"].map(|run_id| open().has_result(run_id)), [false, true, false]);
@@ -393,7 +396,7 @@ mod tests {
         assert_eq!(samples.iter().map(|row| row.records_acked).collect::<Vec<_>>(), [2, 3]);
         let latencies: Vec<LatencyRow> = csv::read(&out.path().join(csv::LATENCY_FILE)).unwrap();
         assert_eq!(latencies.iter().map(|row| row.latency_us.to_string()).collect::<Vec<_>>(), ["2", "3"]);
-        let rows: Vec<SummaryRow> = csv::read(&out.path().join(csv::SUMMARY_FILE)).unwrap();
+        let rows: Vec<SummaryRow> = csv::read_summary(out.path()).unwrap();
         assert_eq!(rows.iter().map(|row| row.error.as_str()).collect::<Vec<_>>(), ["records are missing", ""]);
     }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use walrus_drivers::{Setup, Usage};
+use walrus_drivers::Setup;
 
 use crate::error::{RunError, check_stop};
 use crate::plan::profile::natural_deployment;
@@ -18,6 +18,8 @@ use walrus_worker::protocol::{Event, Job, Spec};
 
 /// Number of producers. Each has its own topic, so that every node of a cluster can lead one.
 const PRODUCERS: u32 = 3;
+/// A cluster has a replica on each node, up to this many.
+const REPLICAS_MAX: u32 = 3;
 /// Timeout for a restart, and for a start in addition to the time of writing.
 const WORKER_TIMEOUT: Duration = Duration::from_mins(10);
 
@@ -89,20 +91,12 @@ fn setup(env: &Env, system: &str, trial: Trial, dir: &Path) -> Result<Setup, Run
         topics: (0..PRODUCERS).map(|topic| format!("{NAME}-{topic}")).collect(),
         durability,
         producers: PRODUCERS,
-        one_in_flight: false,
-        in_flight_bytes: 4 << 20,
         variant,
         settings,
         tools: env.tools.clone(),
-        endpoint: None,
         nodes: trial.nodes,
-        partitions: 1,
-        retention_bytes: None,
-        segment_bytes: None,
-        security_dir: None,
-        has_bucket: false,
-        has_slow_fsync: false,
-        usage: Usage::Plain,
+        replicas: trial.nodes.min(REPLICAS_MAX),
+        ..Setup::default()
     })
 }
 

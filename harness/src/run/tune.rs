@@ -2,8 +2,9 @@
 
 use crate::error::{RunError, check_stop};
 use crate::plan::Plan;
+use crate::plan::case::Case;
 use crate::plan::profile::RowName;
-use crate::plan::workload::Case;
+use crate::results::flags::Flags;
 use crate::run;
 use crate::run::warm_servers::WarmServers;
 use crate::run::warm_up::WarmUp;
@@ -50,13 +51,12 @@ fn trial_task(workload: &str, case: &Case, row: RowName, seconds: f64) -> Task {
         round: 1,
         kill: false,
         load: Load {
-            record_bytes: case.record_bytes,
+            record_bytes: case.record_bytes(),
             seconds: Some(seconds),
-            payload_bytes: case.rate_per_s.is_none().then_some(TRIAL_BYTES),
-            rate_per_s: case.rate_per_s,
-            warmup_s: if case.rate_per_s.is_some() { seconds / 4.0 } else { 0.0 },
+            payload_bytes: Some(TRIAL_BYTES),
             ..Load::default()
         },
-        flags: Vec::new(),
+        backlog_bytes: 0,
+        flags: Flags::default(),
     }
 }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use walrus_drivers::{Server, Setup, System};
 
 use crate::error::RunError;
-use crate::plan::workload::Kind;
+use crate::plan::case::Kind;
 use crate::run::Task;
 use crate::run::warm_up::{WarmUp, await_deletion, remove_topics};
 
@@ -73,7 +73,7 @@ impl WarmServers {
     pub fn take(&mut self, system: &dyn System, setup: &mut Setup, task: &Task) -> Result<Running, RunError> {
         // A failover run needs a server of its own, which detects failures. So does a control: two JVMs compile the
         // same code differently, and a shared one would hide that error.
-        let key = (task.case.kind != Kind::Failover).then(|| (system.server_key(setup), task.row.is_control()));
+        let key = (task.case.kind != Kind::Failover).then(|| (system.server_key(setup), task.row.is_control));
         let mut running = match self.suspended.iter().position(|running| running.key == key) {
             Some(index) => self.suspended.remove(index),
             None => self.start(system, setup, key)?,

@@ -11,15 +11,17 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Queue, Server, Setup, System, Usage};
+use walrus_drivers::{Codec, Queue, Server, Setup, System, Usage};
 
 use crate::error::{RunError, check_stop};
 use crate::host::jit::{self, Jit};
 use crate::host::{cores, proc};
+use crate::plan::case::{Case, Kind};
 use crate::run::watch::{WORKER_TIMEOUT, wait_ready};
 use crate::run::worker::Worker;
 use crate::run::{Task, compaction};
 use walrus_worker::protocol::{Event, Job, Load, Spec};
+use walrus_worker::record::Body;
 
 /// A rehearsal ends with a window below this, which leaves a margin for the row.
 const QUIET_PCT: f64 = jit::BUSY_PCT / 2.0;
@@ -61,9 +63,27 @@ pub struct Part {
 impl Part {
     fn new(system: &dyn System, mut setup: Setup, load: Load, name: &str) -> Part {
         setup.topics = (0..setup.topics.len().min(10)).map(|topic| format!("warm-{name}-{topic}")).collect();
-        let payload_bytes = load.rate_per_s.is_none().then(|| ROUND_BYTES / u64::from(setup.replicas()));
+        let payload_bytes = load.rate_per_s.is_none().then(|| ROUND_BYTES / u64::from(setup.replicas));
         let load = Load { payload_bytes, has_ramp: false, quiet_per_s: None, kill_at_s: None, ..load };
         Part { spec: spec(system, setup, Job::Load(load)), command: None, compacted_bytes: None }
+    }
+
+    /// Adds keys, partitions, idempotence, lz4 and a consumer group to a plain client.
+    fn keyed(system: &dyn System, plain: Setup, load: Load) -> Part {
+        let producer = Case { idempotent: Some(true), linger_ms: Some(10), ..Case::default() };
+        let setup = Setup {
+            topics: vec![String::new()],
+            producers: 1,
+            partitions: 16,
+            has_keys: true,
+            codec: Some(Codec::Lz4),
+            one_in_flight: false,
+            settings: producer.producer_settings(),
+            ..plain
+        };
+        // The producer lingers, so only a fixed rate makes it send many requests.
+        let load = Load { body: Body::HalfZeros, rate_per_s: Some(KEYED_PER_S), groups: 1, ..load };
+        Part::new(system, setup, load, "keyed")
     }
 
     /// Returns a text that is equal for parts that apply the same load.
@@ -85,12 +105,10 @@ impl WarmUp {
 
     /// Returns the row's own load, shortened to one round and without faults. A compaction is rehearsed in full.
     pub fn own_load(self, system: &dyn System, setup: &Setup, task: &Task) -> Result<Part, RunError> {
-        let windows = if matches!(setup.usage, Usage::Sparse | Usage::OffsetCommits | Usage::Queue(_)) {
-            LONG_WINDOWS
-        } else {
-            1.0
-        };
-        let warmup_s = task.load.warmup_s - task.case.first_lap_s();
+        let case = &task.case;
+        let is_slow_to_start = case.has_many_partitions() || case.offset_commits || case.kind == Kind::Queue;
+        let windows = if is_slow_to_start { LONG_WINDOWS } else { 1.0 };
+        let warmup_s = task.load.warmup_s - f64::from(case.extra_warmup_s);
         let load = Load { seconds: Some(windows * self.window_s), warmup_s, ..task.load.clone() };
         let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
         if let Some(bytes) = task.case.compacted_stored_bytes() {
@@ -118,38 +136,32 @@ impl WarmUp {
             };
             return SMALL_QUEUES.map(part).into();
         }
+
         let is_failover = load.kill_at_s.is_some();
-        let part = |word: &str, partitions: u32| {
-            let topics = if partitions > 1 { 1 } else { setup.nodes.max(2) };
-            let setup = Setup {
-                topics: vec![String::new(); topics as usize],
-                producers: topics,
-                partitions,
-                one_in_flight: true,
-                variant: vec![word.to_owned()],
-                settings: toml::Table::new(),
-                retention_bytes: None,
-                segment_bytes: None,
-                usage: Usage::Plain,
-                ..setup.clone()
-            };
-            let load = Load {
-                record_bytes: load.record_bytes,
-                seconds,
-                // Keyed producers always linger, so only a fixed rate makes them send many requests.
-                rate_per_s: (partitions > 1).then_some(KEYED_PER_S),
-                tail: !is_failover,
-                groups: u32::from(partitions > 1),
-                ..Load::default()
-            };
-            Part::new(system, setup, load, word)
+        let topics = setup.nodes.max(2);
+        let plain_setup = |word: &str| Setup {
+            topics: vec![String::new(); topics as usize],
+            producers: topics,
+            partitions: 1,
+            has_keys: false,
+            codec: None,
+            assignor: None,
+            one_in_flight: true,
+            variant: vec![word.to_owned()],
+            settings: toml::Table::new(),
+            retention_bytes: None,
+            segment_bytes: None,
+            usage: Usage::Plain,
+            ..setup.clone()
         };
-        // The keyed client adds idempotence, lz4 and a consumer group.
+        let plain_load = Load { record_bytes: load.record_bytes, seconds, tail: !is_failover, ..Load::default() };
+        let plain = |word| Part::new(system, plain_setup(word), plain_load.clone(), word);
+        let keyed = || Part::keyed(system, plain_setup("keyed"), plain_load.clone());
         match (is_failover, &setup.security_dir) {
-            (true, _) => vec![part("plain", 1)],
-            (false, None) => vec![part("plain", 1), part("light", 1), part("keyed", 16)],
+            (true, _) => vec![plain("plain")],
+            (false, None) => vec![plain("plain"), plain("light"), keyed()],
             // The light client has no TLS.
-            (false, Some(_)) => vec![part("plain", 1), part("keyed", 16)],
+            (false, Some(_)) => vec![plain("plain"), keyed()],
         }
     }
 

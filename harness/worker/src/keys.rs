@@ -24,7 +24,7 @@ pub(super) struct Keys {
 impl Keys {
     /// Returns `None` unless the setup's topic is compacted.
     pub(super) fn of(setup: &Setup) -> Option<Keys> {
-        let Usage::Compaction { records, .. } = setup.usage else { return None };
+        let Usage::Compaction { records } = setup.usage else { return None };
         assert_eq!((setup.producers, setup.partition_names().len()), (1, 1), "one producer writes one partition");
         Some(Keys { records })
     }

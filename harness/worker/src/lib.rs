@@ -43,8 +43,8 @@
 //!
 //! `drained`:
 //! ```json
-//! {"event":"drained", "duration_s":1.5, "records":10, "bytes":7600, "refused":0,
-//!  "claims":[{"producer":0, "sent":10, "acked":[[0,10]]}],
+//! {"event":"drained", "duration_s":1.5, "records":10, "bytes":7600, "rejected":0,
+//!  "acked_sets":[{"producer":0, "sent":10, "acked":[[0,10]]}],
 //!  "latency_us":[[50.0,120.5],[99.0,900.0]], "lateness_us":[]}
 //! ```
 //! `duration_s` runs from `go` to the last ack; `acked` holds half-open, sorted ranges of sequence numbers;

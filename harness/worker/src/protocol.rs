@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use walrus_drivers::{Deployment, Setup};
 
 use crate::ramp::Totals;
-use crate::record::RecordBytes;
+use crate::record::{Body, RecordBytes};
 use crate::survival::{SurvivalRow, Trial};
 use crate::verify::{AckedSet, Verification};
 
@@ -32,7 +32,6 @@ pub enum Job {
     /// Read everything back and check it against the acknowledged records.
     Verify {
         /// The acknowledged records of each producer.
-        #[serde(rename = "claims")]
         acked_sets: Vec<AckedSet>,
         /// Number of topics read concurrently.
         threads: u32,
@@ -60,7 +59,6 @@ pub enum Job {
     /// After a crash, write one record to each topic and verify the surviving records.
     Inspect {
         /// The acknowledged records of each producer.
-        #[serde(rename = "claims")]
         acked_sets: Vec<AckedSet>,
     },
     /// Run a crash test. See [`crate::survival`].
@@ -70,8 +68,10 @@ pub enum Job {
 /// The parameters of a write load.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent parameters")]
 pub struct Load {
     pub record_bytes: RecordBytes,
+    pub body: Body,
     /// Stop after this many seconds.
     pub seconds: Option<f64>,
     /// Stop after all producers together have sent this many bytes. The first limit reached applies.
@@ -79,6 +79,8 @@ pub struct Load {
     /// Whether the load is so short that its preparation must not be timed. Before `go`, each producer then writes to
     /// all its topics, and builds the batches for its share of `payload_bytes` if its client can.
     pub is_burst: bool,
+    /// Whether each producer writes one record to every partition before `go`.
+    pub primes_partitions: bool,
     /// Total records per second for an open loop, or `None` for a closed loop.
     pub rate_per_s: Option<f64>,
     /// Initial seconds of an open loop whose latencies are discarded.
@@ -96,7 +98,6 @@ pub struct Load {
     /// acknowledgements that ends after the kill.
     pub kill_at_s: Option<f64>,
     /// Path of the ack log, for a worker that will be killed.
-    #[serde(rename = "ledger")]
     pub ack_log: Option<PathBuf>,
 }
 
@@ -133,7 +134,6 @@ pub enum Event {
     },
     /// End of a `verify` job.
     Verified {
-        #[serde(rename = "proof")]
         verification: Verification,
         /// Seconds for opening the system again.
         open_s: f64,
@@ -142,7 +142,6 @@ pub enum Event {
     Serving,
     /// End of an `inspect` job.
     Inspected {
-        #[serde(rename = "proof")]
         verification: Verification,
         /// The data loss that the system itself reports.
         reported_loss: Option<String>,
@@ -169,10 +168,10 @@ pub struct Drained {
     /// Their payload bytes.
     pub bytes: u64,
     /// Number of records that the system rejected.
-    #[serde(default, rename = "refused")]
+    #[serde(default)]
     pub rejected: u64,
     /// The records that verification must find (load jobs only).
-    #[serde(default, rename = "claims")]
+    #[serde(default)]
     pub acked_sets: Vec<AckedSet>,
     /// Latency distribution of the acknowledged records (or of the commits), as pairs of percentile (0–100) and µs.
     #[serde(default)]

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Consumer, DriverError, Session, Setup, Usage};
+use walrus_drivers::{Consumer, DriverError, Session, Setup};
 
 use super::keys::Keys;
 use super::write::with_samples;
@@ -61,6 +61,8 @@ pub(super) fn verify(
     let keys = Keys::of(setup);
     let survivors = keys.map(|keys| [keys.survivors(&acked_sets[0])]);
     let acked_sets = survivors.as_ref().map_or(acked_sets, |survivors| survivors);
+    // The count of compressed records reads one partition, and needs all of its offsets.
+    let is_countable = !setup.is_partitioned() && keys.is_none() && kept_min.is_none();
     let (found, all) = mpsc::channel();
     for_each_topic(names.len(), threads, |topic| {
         let read = |is_trimmed| {
@@ -78,7 +80,7 @@ pub(super) fn verify(
                 }
             },
         };
-        if let Usage::Compressed(codec) = setup.usage {
+        if let Some(codec) = setup.codec.filter(|_| is_countable) {
             verification.without_codec = verification.records.saturating_sub(session.count_compressed(topic, codec)?);
         }
         let _ = found.send(verification);

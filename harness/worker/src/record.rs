@@ -10,18 +10,15 @@
 //!
 //! Each record identifies its producer, its topic and its position, and shows whether any byte changed. The `sequence`
 //! field counts from 0 without gaps for each producer and topic. Bodies and their checksums are prepared before the
-//! clock starts, so only the header is computed per record. In a keyed setup the header is the key, the name is that of
-//! the partition, and the second half of the body is zeros, so that lz4 halves it. For `codecs`, and for compaction
-//! with zstd, the body resembles JSON, because a codec's speed and quality show on text and not on zeros.
+//! clock starts, so only the header is computed per record. The header can serve as the record's key. In a topic with
+//! several partitions, the name is that of the partition.
 
-use walrus_drivers::{Setup, Usage};
+use walrus_drivers::{Codec, Setup};
 
 /// Size of the producer, sequence and check fields.
 pub const HEADER_BYTES: usize = walrus_drivers::KEY_BYTES;
-/// The factor by which lz4 shrinks the records of a keyed setup, at best.
-pub const COMPRESSION_RATIO: u64 = 2;
-/// zstd shrinks records that resemble JSON by less than this factor.
-pub const JSON_COMPRESSION_RATIO_MAX: u64 = 4;
+/// The factor by which a codec shrinks [`Body::HalfZeros`], at best.
+const HALF_ZEROS_RATIO: u64 = 2;
 
 /// Maximum memory of one producer's pool.
 const POOL_BYTES_MAX: usize = 8 << 20;
@@ -52,14 +49,14 @@ pub struct Assignment {
     pub producers: u32,
     /// Number of topics (T).
     pub topics: u32,
-    /// Makes every producer write to all topics, which are then the partitions of a keyed topic.
+    /// Makes every producer write to all topics, which are then the partitions of the real ones.
     pub is_shared: bool,
 }
 
 impl Assignment {
     pub fn of(setup: &Setup) -> Assignment {
         let topics = setup.topics.len() as u32 * setup.partitions;
-        Assignment { producers: setup.producers, topics, is_shared: setup.is_keyed() }
+        Assignment { producers: setup.producers, topics, is_shared: setup.is_partitioned() }
     }
 
     /// Returns the number of topics, k, that `producer` writes to round-robin. Its record with sequence number n goes
@@ -147,27 +144,28 @@ pub fn peek(record: &[u8]) -> Option<Header> {
 }
 
 /// The contents of a record after its header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Body {
+    #[default]
     Random,
     /// Random bytes, and then as many zeros.
     HalfZeros,
-    /// An order in JSON with random fields, cut off at the record's length.
+    /// An order in JSON with random fields, cut off at the record's length. A codec's speed and quality show on
+    /// text, and not on zeros.
     Json,
 }
 
 impl Body {
-    pub fn of(setup: &Setup) -> Body {
-        match setup.usage {
-            Usage::Compaction { has_zstd: true, .. } | Usage::Compressed(_) => Body::Json,
-            _ if setup.is_keyed() => Body::HalfZeros,
-            _ => Body::Random,
-        }
+    /// Returns the factor by which `codec` is known to shrink such records. The one for JSON depends on the codec, so
+    /// it counts as 1.
+    pub fn compression_ratio(self, codec: Option<Codec>) -> u64 {
+        if self == Body::HalfZeros && codec.is_some() { HALF_ZEROS_RATIO } else { 1 }
     }
 
     fn generate(self, len: usize, random: &mut Random) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(len);
-        let filled = if self == Body::HalfZeros { len / COMPRESSION_RATIO as usize } else { len };
+        let filled = if self == Body::HalfZeros { len / HALF_ZEROS_RATIO as usize } else { len };
         while bytes.len() < filled {
             match self {
                 Body::Json => bytes.extend_from_slice(order(random).as_bytes()),

@@ -8,7 +8,6 @@ use walrus_drivers::{Deployment, Durability};
 #[serde(rename_all = "kebab-case")]
 pub enum Setting {
     /// The system's default settings.
-    #[serde(rename = "shipped", alias = "defaults")]
     Defaults,
     /// The settings with which its vendor guarantees that acknowledged records survive a power cut.
     Durable,
@@ -73,8 +72,8 @@ pub struct Trial {
     pub nodes: u32,
     /// Number of nodes that crash: one or all.
     pub nodes_cut: u32,
-    /// Number of the repeat, from 1.
-    pub repeat: u32,
+    /// Number of the round, from 1.
+    pub round: u32,
 }
 
 impl Trial {
@@ -118,20 +117,12 @@ pub struct SurvivalRow {
     pub reported_loss: String,
     /// Why there is no result; empty if there is one.
     pub error: String,
-    /// The value of [`SurvivalRow::lost_s`], for readers of the file. Older files lack it.
-    #[serde(default)]
+    /// The value of [`SurvivalRow::lost_s`], for readers of the file.
     pub lost_s: Option<f64>,
-    #[serde(default = "one")]
     pub nodes: u32,
     /// Number of nodes that crashed.
-    #[serde(default = "one")]
     pub nodes_cut: u32,
-    #[serde(default = "one")]
-    pub repeat: u32,
-}
-
-fn one() -> u32 {
-    1
+    pub round: u32,
 }
 
 impl SurvivalRow {
@@ -156,21 +147,21 @@ impl SurvivalRow {
             lost_s: None,
             nodes: 1,
             nodes_cut: 1,
-            repeat: 1,
+            round: 1,
         }
     }
 
     /// Returns the row of a trial, without results.
     pub fn of(system: &str, deployment: Deployment, trial: &Trial) -> SurvivalRow {
-        let Trial { setting, crash, nodes, nodes_cut, repeat, .. } = *trial;
-        SurvivalRow { nodes, nodes_cut, repeat, ..SurvivalRow::blank(system, deployment, setting, crash) }
+        let Trial { setting, crash, nodes, nodes_cut, round, .. } = *trial;
+        SurvivalRow { nodes, nodes_cut, round, ..SurvivalRow::blank(system, deployment, setting, crash) }
     }
 
     /// Returns true if this is the row of `system` in `trial`.
     pub fn is_of(&self, system: &str, trial: &Trial) -> bool {
         let crash = Crash { event: self.event, after_s: self.planned_s };
         (self.system.as_str(), self.setting, crash) == (system, trial.setting, trial.crash)
-            && (self.nodes, self.nodes_cut, self.repeat) == (trial.nodes, trial.nodes_cut, trial.repeat)
+            && (self.nodes, self.nodes_cut, self.round) == (trial.nodes, trial.nodes_cut, trial.round)
     }
 
     /// Returns true if no record survived. A later crash could have lost more, so the loss is then a lower bound.

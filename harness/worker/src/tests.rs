@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use walrus_drivers::{Ack, Consumer, DriverError, GroupMember, KEY_BYTES, Producer, Session, Setup, Usage};
+use walrus_drivers::{Ack, Consumer, DriverError, GroupMember, Guarantees, KEY_BYTES, Producer, Session, Setup, Usage};
 
 use super::protocol::Load;
 use super::record::{Checker, Header, Pool, RecordBytes};
@@ -180,19 +180,21 @@ impl Consumer for Reader<'_> {
 }
 
 pub(super) fn setup() -> Setup {
-    serde_json::from_value(serde_json::json!({
-        "data_dir": "", "topics": ["t"], "partitions": PARTITIONS, "retention_bytes": (KEPT - 8) * SIZES.max,
-        "tier": "memory", "producers": 2, "one_in_flight": false, "in_flight_bytes": 10_000, "variant": [],
-        "settings": {}, "tools": {},
-    }))
-    .unwrap()
+    Setup {
+        topics: vec!["t".into()],
+        partitions: PARTITIONS as u32,
+        retention_bytes: Some(((KEPT - 8) * SIZES.max) as u64),
+        producers: 2,
+        in_flight_bytes: 10_000,
+        ..Setup::default()
+    }
 }
 
 fn broker(fault: Fault, fault_at: usize, kept: usize) -> Broker {
     Broker { partitions: Default::default(), fault, fault_at: fault_at.into(), kept, members: Default::default() }
 }
 
-/// Writes a keyed topic with retention. Returns what the groups found, and what reading back found.
+/// Writes a topic of several partitions with retention. Returns what the groups found, and what reading back found.
 fn run(groups: u32, fault: Fault, fault_at: usize, kept: usize) -> (Verification, Verification) {
     let (setup, broker) = (setup(), broker(fault, fault_at, kept));
     let payload_bytes = Some((WRITTEN * PARTITIONS * SIZES.max) as u64);
@@ -204,8 +206,8 @@ fn run(groups: u32, fault: Fault, fault_at: usize, kept: usize) -> (Verification
 #[test]
 fn a_broker_that_deletes_only_what_retention_allows_passes() {
     let (followed, stored) = run(2, Fault::None, 0, KEPT);
-    assert_eq!((followed.verdict(), followed.records), (Ok(()), (2 * WRITTEN * PARTITIONS) as u64));
-    assert_eq!((stored.verdict(), stored.expired), (Ok(()), ((WRITTEN - KEPT) * PARTITIONS) as u64));
+    assert_eq!((followed.check(Guarantees::ORDERED), followed.records), (Ok(()), (2 * WRITTEN * PARTITIONS) as u64));
+    assert_eq!((stored.check(Guarantees::ORDERED), stored.expired), (Ok(()), ((WRITTEN - KEPT) * PARTITIONS) as u64));
 }
 
 #[test]
@@ -248,7 +250,7 @@ fn only_the_records_of_committed_transactions_count_and_may_be_read() {
         read::verify(&setup, &broker, &drained.acked_sets, 2, None).unwrap()
     };
     let correct = stored(Fault::None);
-    assert_eq!((correct.verdict(), correct.unacked_stored), (Ok(()), 0));
+    assert_eq!((correct.check(Guarantees::ORDERED), correct.unacked_stored), (Ok(()), 0));
     assert_eq!(stored(Fault::KeepAborted).unacked_stored, PARTITIONS as u64);
 }
 
@@ -256,7 +258,7 @@ fn only_the_records_of_committed_transactions_count_and_may_be_read() {
 fn a_compacted_topic_must_hold_exactly_the_last_value_of_each_key() {
     type Log = VecDeque<Vec<u8>>;
     let stored = |change: fn(&mut Log, Vec<u8>)| {
-        let usage = Usage::Compaction { records: 1000, has_zstd: false };
+        let usage = Usage::Compaction { records: 1000 };
         let setup = Setup { usage, producers: 1, partitions: 1, retention_bytes: None, ..setup() };
         let broker = broker(Fault::None, 0, usize::MAX);
         let load = Load { record_bytes: SIZES, payload_bytes: Some(1100 * SIZES.max as u64), ..Load::default() };

@@ -1,5 +1,5 @@
-//! Verifies that every acknowledged record is stored, unaltered and in order, and that every stored record was sent.
-//! Duplicates are counted but are not an error.
+//! Verifies that every acknowledged record is stored unaltered, and that every stored record was sent. Duplicates and
+//! records out of order are counted, and are an error if the producer promises to prevent them.
 //!
 //! A [`TopicVerifier`] reads one topic from its start. It keeps only each producer's next expected sequence and the
 //! gaps below it, so its memory does not grow with the number of records.
@@ -8,6 +8,7 @@
 //! accounts for them, and only while the topic still holds as many records as its retention demands.
 
 use serde::{Deserialize, Serialize};
+use walrus_drivers::Guarantees;
 
 use crate::acks;
 use crate::acks::Ranges;
@@ -74,12 +75,15 @@ impl Verification {
         self.accepted_twice += other.accepted_twice;
     }
 
-    /// Returns an error that lists the violations. Duplicates and stored but unacknowledged records are not violations.
-    pub fn verdict(&self) -> Result<(), String> {
+    /// Returns an error that lists the violations of `guarantees`.
+    pub fn check(&self, guarantees: Guarantees) -> Result<(), String> {
+        let promised = |is_promised: bool, count: u64| if is_promised { count } else { 0 };
         let faults = [
             (self.missing, "acknowledged records are missing"),
             (self.altered, "records are altered"),
-            (self.reordered, "acknowledged records are out of order"),
+            (promised(guarantees.is_ordered, self.reordered), "acknowledged records are out of order"),
+            (promised(guarantees.is_idempotent, self.duplicates), "records of idempotent producers were stored twice"),
+            (promised(guarantees.is_transactional, self.unacked_stored), "aborted records were read"),
             (self.never_sent, "stored records were never sent"),
             (self.accepted_twice, "records were accepted twice"),
         ];
@@ -281,14 +285,14 @@ mod tests {
     #[test]
     fn what_was_acked_and_nothing_else_passes() {
         let found = verify(0..8);
-        assert_eq!(found.verdict(), Ok(()));
+        assert_eq!(found.check(Guarantees::ORDERED), Ok(()));
         assert_eq!((found.records, found.unacked_stored, found.duplicates), (8, 0, 0));
     }
 
     #[test]
     fn unacked_and_duplicate_records_are_counted_but_pass() {
         let found = verify([0, 1, 2, 1, 2, 3, 4, 5, 6, 7, 9]);
-        assert_eq!(found.verdict(), Ok(()));
+        assert_eq!(found.check(Guarantees::ORDERED), Ok(()));
         assert_eq!((found.unacked_stored, found.duplicates), (1, 2));
     }
 
@@ -299,14 +303,14 @@ mod tests {
         assert_eq!(of(verify(0..7)), (1, 0));
         assert_eq!(of(verify([0, 3])), (6, 2));
         assert_eq!(verify([]).missing, 8);
-        assert!(verify([]).verdict().is_err());
+        assert!(verify([]).check(Guarantees::ORDERED).is_err());
     }
 
     #[test]
     fn reordered_records_fail() {
         let found = verify([0, 2, 1, 3, 4, 5, 6, 7]);
         assert_eq!((found.reordered, found.missing), (1, 0));
-        assert!(found.verdict().is_err());
+        assert!(found.check(Guarantees::ORDERED).is_err());
     }
 
     #[test]
@@ -338,7 +342,7 @@ mod tests {
                 verifier.accept(pool.record(sequence, header, &mut checker));
             }
             assert!(verifier.is_complete());
-            assert_eq!(verifier.finish().verdict(), Ok(()));
+            assert_eq!(verifier.finish().check(Guarantees::ORDERED), Ok(()));
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::load::ack_log::AckLog;
 use crate::load::{Limit, ProducerLoop, ProducerResult, Progress, Schedule};
 use crate::meminfo;
 use crate::protocol::{Drained, Event, Load};
-use crate::record::{Assignment, Body, COMPRESSION_RATIO};
+use crate::record::Assignment;
 
 /// Records that each producer writes before a burst: about one large batch.
 const PRIMING_RECORDS: u64 = 1024;
@@ -103,8 +103,8 @@ impl<'a> Job<'a> {
             // the life of a real producer, but would be a noticeable part of a one-second round.
             return PRIMING_RECORDS.max(Assignment::of(setup).topics_of(0));
         }
-        if setup.usage == Usage::Sparse {
-            // A broker prepares files and producer state for a partition's first record. With so few records, that
+        if load.primes_partitions {
+            // A broker prepares files and producer state for a partition's first record. With few records, that
             // would be a large part of the measured CPU time.
             return u64::from(setup.partitions);
         }
@@ -113,7 +113,7 @@ impl<'a> Job<'a> {
         };
         // From here on, each rollover deletes a segment.
         let bytes = retention_bytes + setup.segment_bytes.unwrap_or(0);
-        COMPRESSION_RATIO * bytes * u64::from(setup.partitions)
+        load.body.compression_ratio(setup.codec) * bytes * u64::from(setup.partitions)
             / u64::from(setup.producers)
             / load.record_bytes.max as u64
     }
@@ -135,15 +135,10 @@ impl<'a> Job<'a> {
             let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
             let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
             let pauses_after = load.kill_at_s.or(load.has_closed_ramp().then_some(0.0)).map(Duration::from_secs_f64);
-            let mut producer_loop = ProducerLoop::new(
-                id,
-                Assignment::of(setup),
-                &setup.partition_names(),
-                load.record_bytes,
-                Body::of(setup),
-            )
-            .with_ack_log(ack_log)
-            .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
+            let mut producer_loop =
+                ProducerLoop::new(id, Assignment::of(setup), &setup.partition_names(), load.record_bytes, load.body)
+                    .with_ack_log(ack_log)
+                    .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
             self.followers.wait_ready()?;
             let limit = self.limit(Instant::now(), Some(WAIT_S_MAX));
             producer_loop.prefill(producer.as_mut(), self.prefill_records(), setup.in_flight_bytes, &limit)?;
@@ -221,12 +216,13 @@ impl<'a> Job<'a> {
         let Some(Some((start, limit))) = self.started.get() else { return Ok(()) };
         let (records, bytes) = sums(&self.progress);
         let assignment = Assignment::of(self.setup);
-        let partition_bytes = if self.setup.is_keyed() {
-            bytes / COMPRESSION_RATIO / u64::from(assignment.topics)
+        let payload_bytes = if self.setup.is_partitioned() {
+            bytes / u64::from(assignment.topics)
         } else {
             let busy = (0..).zip(&self.progress).filter(|(id, _)| self.quiet_per_s(*id).is_none());
             busy.map(|(id, progress)| progress.bytes.load(Relaxed) / assignment.topics_of(id)).min().unwrap_or(0)
         };
+        let partition_bytes = payload_bytes / self.load.body.compression_ratio(self.setup.codec);
         let totals = Totals { seconds: start.elapsed().as_secs_f64(), records, bytes };
         match ramp.observe(Observation { totals, partition_bytes, dirty_bytes: meminfo::dirty_bytes() }) {
             Step::Continue => {}

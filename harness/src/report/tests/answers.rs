@@ -4,7 +4,7 @@
 use walrus_drivers::walrus::BASELINE;
 
 use super::*;
-use crate::results::CONTROL;
+use crate::results::csv::Twin;
 
 fn sentences(results: &Results) -> Vec<String> {
     let view = View::of(results);
@@ -20,7 +20,7 @@ fn the_sentences_name_wins_and_losses_with_and_without_verdicts() {
     let mut results = load(&fixture::full());
     for (rounds, win, loss) in [(6, "Walrus is better in", "It is worse in"), (3, "Walrus is ahead in", "is behind in")]
     {
-        results.rows.retain(|row| row.repeat <= rounds);
+        results.rows.retain(|row| row.round <= rounds);
         let [wins, losses, _] = &sentences(&results)[..] else { panic!("three sentences") };
         assert!(wins.starts_with(win) && wins.contains("“Peak memory” (17.7 MB against 1,700 MB"), "{wins}");
         assert!(losses.contains(loss) && losses.contains("page cache” (2.4 M/s against 4.9 M/s)"), "{losses}");
@@ -41,11 +41,12 @@ fn the_last_sentence_says_what_is_odd_about_the_machine() {
 
 #[test]
 fn a_caveat_needs_most_rounds_appears_once_and_changes_no_verdict() {
-    for (flag, words) in [("saturated", "no headroom"), ("not-warm", "warming up"), ("client-bound", "the bottleneck")]
+    for (flag, words) in
+        [(Flag::Saturated, "no headroom"), (Flag::NotWarm, "warming up"), (Flag::ClientBound, "the bottleneck")]
     {
         for (flagged, mentions) in [(3, 0), (4, 1)] {
-            let f = duel(|row| row.flags = if row.repeat <= flagged { flag.into() } else { String::new() });
-            assert_eq!(page_of(&load(&f)).matches(words).count(), mentions, "{flag}");
+            let f = duel(|row| row.flags = (row.round <= flagged).then_some(flag).into_iter().collect());
+            assert_eq!(page_of(&load(&f)).matches(words).count(), mentions, "{flag:?}");
             assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("1.50 better"));
         }
     }
@@ -53,13 +54,13 @@ fn a_caveat_needs_most_rounds_appears_once_and_changes_no_verdict() {
 
 #[test]
 fn a_system_that_gains_from_round_to_round_was_not_warm() {
-    let faster = duel(|row| row.records_per_s *= f64::from(row.repeat));
-    let cheaper = duel(|row| row.cpu_s_per_million_server = Some(9.0 / f64::from(row.repeat)));
+    let faster = duel(|row| row.records_per_s *= f64::from(row.round));
+    let cheaper = duel(|row| row.cpu_s_per_million_server = Some(9.0 / f64::from(row.round)));
     for f in [faster, cheaper] {
         assert_eq!(caveats(&f), ["Possibly still warming up, so it may do better: Kafka in “Burst writes”."]);
     }
     let mut f = duel(|_| {});
-    f.summary.iter_mut().for_each(|row| row.records_per_s *= f64::from(1 << row.repeat));
+    f.summary.iter_mut().for_each(|row| row.records_per_s *= f64::from(1 << row.round));
     assert!(caveats(&f).is_empty(), "the machine became faster for both");
 }
 
@@ -95,9 +96,9 @@ fn the_terminal_fits_its_width_and_answers_one_case_at_a_time() {
     f.write(dir.path());
     for dir in [dir.path(), &reference().dir] {
         let text = terminal(dir).expect("text");
-        assert!(text.lines().all(|line| line.chars().count() <= text::WIDTH) && !text.contains("_ms="), "{text}");
+        assert!(text.lines().all(|line| line.chars().count() <= text::WIDTH), "{text}");
     }
-    let burst = answers(dir.path(), &RowKey::of(&f.summary[0]).case()).expect("text");
+    let burst = answers(dir.path(), &RowKey::of(&f.summary[0]).case_key()).expect("text");
     for words in ["931 k/s", "646 k/s", "1.44 (1.44–1.44), better", "Walrus ÷ RocksDB"] {
         assert!(burst.contains(words) && !burst.contains("Sustained"), "{burst}");
     }
@@ -113,7 +114,8 @@ fn any_system_is_compared_with_its_control() {
         ("redis", "tuned", "Redis"),
     ] {
         let mut f = Fixture::default();
-        f.add(&plain_row("writes-burst", system, &format!("{variant}-{CONTROL}"), 1e6), |row| row.records_per_s *= 2.0);
+        let control = SummaryRow { twin: Some(Twin::Control), ..plain_row("writes-burst", system, variant, 1e6) };
+        f.add(&control, |row| row.records_per_s *= 2.0);
         f.add(&plain_row("writes-burst", system, variant, 1e6), |_| {});
         assert_eq!(card(&f).ratio_name(), Some(format!("{name} ÷ Control")));
         assert_eq!(ratio(&line(&f, "Burst")).as_deref(), Some("0.50 worse"));
@@ -140,7 +142,7 @@ fn each_variant_is_compared_with_its_own_baseline_and_only_speed_decides() {
     f.add(&plain_row("writes-burst", "kafka", "light-tuned", 9e6), |_| {});
     let verdicts = |f: &Fixture| baseline::verdicts(&View::of(&load(f)));
     assert_eq!(verdicts(&f), [Verdict::NoDifferenceFound, Verdict::Worse, Verdict::Better].map(Some));
-    f.summary.retain(|row| row.repeat > 1);
+    f.summary.retain(|row| row.round > 1);
     assert_eq!(verdicts(&f), [None; 3], "five rounds are too few");
     f.summary.iter_mut().for_each(|row| row.verified = row.system == BASELINE);
     assert_eq!(verdicts(&f), [None; 3], "this build failed");

@@ -13,6 +13,7 @@ use super::*;
 use crate::chart::Plot;
 use crate::results::csv::SummaryRow;
 use crate::results::fixture::{self, Fixture, plain_row, power_cut, tail_row};
+use crate::results::flags::Flag;
 use crate::results::measure::{Measure, Reading};
 use crate::results::survival::Setting;
 
@@ -153,7 +154,7 @@ fn failover_compares_the_slowest_walrus_with_the_fastest_kafka_under_the_same_cl
         ("kafka", "tuned", 9000),
         ("kafka", "tuned-session", 2000),
     ] {
-        f.add(&tail_row("failover", system, variant, 1e4, 1.0), |row| row.flags = format!("gap_ms={ms}"));
+        f.add(&tail_row("failover", system, variant, 1e4, 1.0), |row| row.gap_ms = Some(f64::from(ms)));
     }
     let failover = line(&f, "Failover");
     assert_eq!(ratio(&failover).as_deref(), Some("0.75 better"));
@@ -248,13 +249,14 @@ fn without_brokers_the_embedded_systems_are_the_columns() {
     assert_eq!(card(&f).ratio_name().as_deref(), Some("Walrus ÷ RocksDB"));
 }
 
-/// Only one repeat is killed, so its result applies to all of them.
+/// Only one round is killed, so its result applies to all of them.
 #[test]
 fn a_row_that_lost_records_has_no_value() {
     let f = duel(|row| {
-        row.run_id = format!("writes-burst.kafka.r{}", row.repeat);
-        if row.repeat == 3 {
-            (row.verified, row.error, row.flags) = (false, "lost <3>".into(), "killed disproved".into());
+        if row.round == 3 {
+            row.verified = false;
+            row.error = "lost <3>".into();
+            row.flags.add(Flag::Disproved);
         }
     });
     assert!(cell(&line(&f, "Burst"), 1).is_failed());

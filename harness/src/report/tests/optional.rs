@@ -1,5 +1,7 @@
 //! Tests the lines and charts of the workloads that the default run leaves out.
 
+use walrus_drivers::Codec;
+
 use super::*;
 
 #[test]
@@ -19,7 +21,7 @@ fn catching_up_from_the_bucket_is_shown_with_the_latency_beside_it() {
     assert!(!card(&f).missing.iter().any(|label| label.contains("bucket")));
     for (system, drained_per_s, p99_us) in [("walrus-kafka", 600e3, 30e3), ("kafka", 300e3, 20e3)] {
         let row = tail_row("typical-tiered", system, "tuned", 20e3, p99_us);
-        f.add(&row, |row| row.add_flag(&format!("drain_per_s={drained_per_s}")));
+        f.add(&row, |row| row.drain_per_s = Some(drained_per_s));
     }
     assert_eq!(ratio(&line(&f, "Typical with a bucket, 20,000 records/s: drain")).as_deref(), Some("2.00 better"));
     assert_eq!(ratio(&line(&f, "Typical with a bucket, 20,000 records/s: p99")).as_deref(), Some("1.50 worse"));
@@ -42,15 +44,12 @@ fn the_overview_folds_optional_workloads_unless_the_run_has_no_others() {
 #[test]
 fn both_cases_of_transactions_are_shown_and_say_that_only_walrus_fsyncs() {
     let mut f = Fixture::default();
-    for (system, case, per_s) in [
-        ("walrus-kafka", "p16", 2000),
-        ("kafka", "p16", 500),
-        ("walrus-kafka", "p16-alternating", 2000),
-        ("kafka", "p16-alternating", 2500),
-    ] {
+    for (system, ids, per_s) in
+        [("walrus-kafka", 1, 2000), ("kafka", 1, 500), ("walrus-kafka", 2, 2000), ("kafka", 2, 2500)]
+    {
         f.add(&plain_row("transactions", system, "tuned", 1.0), |row| {
-            row.run_id = format!("transactions.{case}.{}", row.run_id);
-            row.flags = format!("commits_per_s={per_s}");
+            row.case.transactional_ids = Some(ids);
+            row.commits_per_s = Some(f64::from(per_s));
         });
     }
     let exactly = |label: &str| card(&f).lines.into_iter().find(|line| line.label == label).expect("the line");
@@ -69,10 +68,12 @@ fn both_cases_of_transactions_are_shown_and_say_that_only_walrus_fsyncs() {
 #[test]
 fn compaction_has_ratios_for_speed_cpu_and_memory() {
     let mut f = Fixture::default();
-    for (system, per_s, flags) in
-        [("walrus-kafka", 1e6, "mb_per_cpu_s=900 added_rss_mb=70"), ("kafka", 5e5, "mb_per_cpu_s=300 added_rss_mb=1")]
+    for (system, per_s, mb_per_cpu_s, added_rss_mb) in [("walrus-kafka", 1e6, 900.0, 70.0), ("kafka", 5e5, 300.0, 1.0)]
     {
-        f.add(&plain_row("compaction", system, "tuned", per_s), |row| row.flags = flags.into());
+        f.add(&plain_row("compaction", system, "tuned", per_s), |row| {
+            row.mb_per_cpu_s = Some(mb_per_cpu_s);
+            row.added_rss_mb = Some(added_rss_mb);
+        });
     }
     let ratios: Vec<String> = card(&f).lines.iter().map(|line| ratio(line).unwrap_or_default()).collect();
     assert_eq!(ratios, ["70.0 worse", "2.00 better", "3.00 better"]);
@@ -85,8 +86,10 @@ fn compaction_with_zstd_has_lines_of_its_own_with_the_size_afterwards() {
     let mut f = Fixture::default();
     for (system, size_mb) in [("walrus-kafka", 90), ("kafka", 60)] {
         f.add(&plain_row("compaction", system, "tuned", 1e6), |row| {
-            row.run_id = format!("compaction.p1-zstd.{}", row.run_id);
-            row.flags = format!("mb_per_cpu_s=300 size_before_mb=400 size_after_mb={size_mb}");
+            row.case.codec = Some(Codec::Zstd);
+            row.mb_per_cpu_s = Some(300.0);
+            row.size_before_mb = Some(400.0);
+            row.size_after_mb = Some(f64::from(size_mb));
         });
     }
     let labels: Vec<String> = card(&f).lines.into_iter().map(|line| line.label).collect();
@@ -101,7 +104,8 @@ fn each_queue_has_its_own_lines_and_charts_for_throughput_and_cpu() {
     let mut f = Fixture::default();
     for (system, workers, per_s) in [("walrus-kafka", 1, 1e3), ("kafka", 1, 2e3), ("kafka", 100, 4e3)] {
         f.add(&plain_row("queue", system, "light-tuned", per_s), |row| {
-            row.flags = format!("workers={workers} poll_records=1 records_per_cpu_s={}", 1e7 / per_s);
+            row.case.workers = Some(workers);
+            row.records_per_cpu_s = Some(1e7 / per_s);
         });
     }
     let ratios: Vec<String> = card(&f).lines.iter().map(|line| ratio(line).unwrap_or_default()).collect();
@@ -112,10 +116,10 @@ fn each_queue_has_its_own_lines_and_charts_for_throughput_and_cpu() {
 #[test]
 fn each_codec_has_its_own_lines_and_charts_for_throughput_and_cpu() {
     let mut f = Fixture::default();
-    for (codec, factor) in [("gzip", 2.0), ("snappy", 3.0), ("lz4", 4.0), ("zstd", 5.0)] {
+    for (codec, factor) in Codec::ALL.into_iter().zip([2.0, 3.0, 4.0, 5.0]) {
         for (system, per_s) in [("walrus-kafka", factor * 1e5), ("kafka", 1e5)] {
             f.add(&plain_row("codecs", system, "tuned", per_s), |row| {
-                row.run_id = format!("codecs.p10-{codec}.{}", row.run_id);
+                row.case.codec = Some(codec);
                 row.payload_mb_per_s = per_s / 1e3;
                 row.cpu_s_per_million_server = Some(1e6 / per_s);
             });
@@ -137,7 +141,9 @@ fn quiet_partitions_have_a_ratio_even_at_a_rate_that_saturates_a_broker() {
         for (system, cpu_s) in [("walrus-kafka", 150.0), ("kafka", 750.0)] {
             f.add(&tail_row("quiet-partitions", system, "tuned", per_s, 2e3), |row| {
                 row.cpu_s_per_million_server = Some(cpu_s);
-                row.flags = if system == "kafka" && per_s > 500.0 { "saturated".into() } else { String::new() };
+                if system == "kafka" && per_s > 500.0 {
+                    row.flags.add(Flag::Saturated);
+                }
             });
         }
     }

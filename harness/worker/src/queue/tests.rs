@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use walrus_drivers::{Ack, Consumer, Producer};
+use walrus_drivers::{Ack, Consumer, Guarantees, Producer};
 
 use super::*;
 use crate::record::{Header, Pool, RecordBytes, peek};
@@ -126,7 +126,7 @@ fn drain(fault: Fault, queue: Queue, seconds: Option<f64>) -> (Drained, Result<(
     let drained = run(&setup, &broker, &load, queue, || Ok(true)).unwrap();
     let mut found = verify(&setup, &broker, &drained.acked_sets[0], Duration::ZERO).unwrap();
     found.add(&drained.followed);
-    (drained, found.verdict())
+    (drained, found.check(Guarantees::ORDERED))
 }
 
 #[test]

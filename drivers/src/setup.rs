@@ -1,0 +1,180 @@
+//! What the harness asks of a driver in one run.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Durability, Tools};
+
+/// The parameters of one run. Sent to the worker as JSON.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent parameters")]
+pub struct Setup {
+    /// Empty directory for the system's data; the harness removes it afterwards.
+    pub data_dir: PathBuf,
+    /// Names of the topics.
+    pub topics: Vec<String>,
+    pub durability: Durability,
+    /// How many producers will run; ids are 0..producers.
+    pub producers: u32,
+    /// Limits each producer to one record in flight, instead of `in_flight_bytes`.
+    pub one_in_flight: bool,
+    /// Maximum unacknowledged payload bytes per producer. The harness enforces it; drivers may size buffers from it.
+    pub in_flight_bytes: u64,
+    /// Words of the row's variant (`put`, `append`, `vanilla`, `tuned`, `batch`, `idempotent` …).
+    pub variant: Vec<String>,
+    /// Settings of the run (a table of `drivers/systems/<name>/system.toml`), by the system's own names.
+    pub settings: toml::Table,
+    pub tools: Tools,
+    /// `host:port` of the server once it is running; a comma-separated list for a cluster.
+    pub endpoint: Option<String>,
+    /// Number of server processes.
+    pub nodes: u32,
+    /// Replication factor of the topics.
+    pub replicas: u32,
+    /// Partitions per topic. Where the traits take a `topic` index, it counts the partitions of all topics in order.
+    pub partitions: u32,
+    /// Whether the first [`KEY_BYTES`] of each record are sent as its key. Needs librdkafka.
+    pub has_keys: bool,
+    /// How producers compress their batches. Needs librdkafka.
+    pub codec: Option<Codec>,
+    /// How consumer groups divide the partitions, or `None` for the client's default.
+    pub assignor: Option<Assignor>,
+    /// Bytes that each partition must keep. Older segments are deleted.
+    pub retention_bytes: Option<u64>,
+    /// Size at which a segment rolls over.
+    pub segment_bytes: Option<u64>,
+    /// If set, clients use TLS and log in, with the certificates and the password in this directory. The first broker
+    /// that starts creates it. Only `kafka` and `walrus-kafka` support this.
+    pub security_dir: Option<PathBuf>,
+    /// Whether the broker has tiered storage, in [`Setup::bucket_dir`]. Only single nodes of `kafka` and `walrus-kafka`
+    /// support this.
+    pub has_bucket: bool,
+    /// Whether every fsync of the broker is delayed. Only the brokers of Walrus and Kafka support this.
+    pub has_slow_fsync: bool,
+    pub usage: Usage,
+}
+
+/// The feature of the Kafka protocol that a run measures. `Queue` needs the light client, and the others except
+/// `Plain` need librdkafka.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Usage {
+    #[default]
+    Plain,
+    /// Producers write in transactions. Each uses this many transactional ids in turn.
+    Transactions { ids: u32 },
+    /// The topics are compacted after the load. The first `records` records overwrite each other's keys.
+    Compaction { records: u64 },
+    /// Each producer commits an offset after each acknowledgement, and waits for the response.
+    OffsetCommits,
+    /// The workers of a share group drain the only topic.
+    Queue(Queue),
+}
+
+/// The load on a share group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Queue {
+    pub workers: u32,
+    /// The records that a worker asks for at a time.
+    pub poll_records: u32,
+    /// The records in the backlog.
+    pub records: u64,
+}
+
+/// How much a [`QueueWorker`](crate::QueueWorker) asks for at a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Polls {
+    /// What the setup's [`Queue`] and settings say.
+    Measured,
+    /// Enough to take the rest of a backlog quickly.
+    Large,
+}
+
+/// A compression codec of the Kafka protocol, with its number in the attributes of a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Codec {
+    Gzip = 1,
+    Snappy = 2,
+    Lz4 = 3,
+    Zstd = 4,
+}
+
+impl Codec {
+    pub const ALL: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
+
+    /// Returns the value of `compression.type`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Codec::Gzip => "gzip",
+            Codec::Snappy => "snappy",
+            Codec::Lz4 => "lz4",
+            Codec::Zstd => "zstd",
+        }
+    }
+}
+
+/// How a consumer group divides the partitions among its members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Assignor {
+    Range,
+    RoundRobin,
+}
+
+/// With keys, drivers send this many leading bytes of a record as its key, and rejoin key and value when they
+/// read. The record's checksum therefore covers both.
+pub const KEY_BYTES: usize = 16;
+
+impl Default for Setup {
+    /// Returns a setup for one producer and one node, without topics or settings.
+    fn default() -> Setup {
+        Setup {
+            data_dir: PathBuf::new(),
+            topics: Vec::new(),
+            durability: Durability::PageCache,
+            producers: 1,
+            one_in_flight: false,
+            in_flight_bytes: 4 << 20,
+            variant: Vec::new(),
+            settings: toml::Table::new(),
+            tools: Tools::default(),
+            endpoint: None,
+            nodes: 1,
+            replicas: 1,
+            partitions: 1,
+            has_keys: false,
+            codec: None,
+            assignor: None,
+            retention_bytes: None,
+            segment_bytes: None,
+            security_dir: None,
+            has_bucket: false,
+            has_slow_fsync: false,
+            usage: Usage::Plain,
+        }
+    }
+}
+
+impl Setup {
+    /// Returns the directory that stands in for a bucket, if the broker has tiered storage. It is within `data_dir`, so
+    /// that it is on the same device, and is measured and removed with the broker's other files.
+    pub fn bucket_dir(&self) -> Option<PathBuf> {
+        self.has_bucket.then(|| self.data_dir.join("bucket"))
+    }
+
+    /// Returns true if topics have several partitions, which needs librdkafka. Every producer then writes to all of
+    /// them in turn.
+    pub fn is_partitioned(&self) -> bool {
+        self.partitions > 1
+    }
+
+    /// Returns a unique name for each partition of each topic.
+    pub fn partition_names(&self) -> Vec<String> {
+        if !self.is_partitioned() {
+            return self.topics.clone();
+        }
+        self.topics.iter().flat_map(|topic| (0..self.partitions).map(move |index| format!("{topic}/{index}"))).collect()
+    }
+}
