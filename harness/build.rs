@@ -7,7 +7,9 @@ fn main() {
         [("CARGO_FEATURE_ROCKSDB", "ROCKSDB_LIB_DIR"), ("CARGO_FEATURE_KAFKA", "LIBRDKAFKA_LIB_DIR")]
     {
         println!("cargo::rerun-if-env-changed={library_dir}");
-        if let (Ok(dir), Ok(_)) = (var(library_dir), var(feature)) {
+        if var(feature).is_ok()
+            && let Ok(dir) = var(library_dir)
+        {
             println!("cargo::rustc-link-arg=-Wl,-rpath,{dir}");
         }
     }

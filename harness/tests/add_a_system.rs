@@ -69,7 +69,8 @@ fn following_the_readme_adds_a_measured_system() {
     let mut rows = csv::Reader::from_reader(summary.as_bytes());
     let heads = rows.headers().unwrap().clone();
     let column = |name: &str| heads.iter().position(|head| head == name).unwrap();
-    let (system, verified) = (column("system"), column("verified"));
+    let system = column("system");
+    let verified = column("verified");
     let measured: Vec<_> = rows.records().flatten().filter(|row| &row[system] == "mine").collect();
     assert_eq!(measured.len(), 3, "a burst, and synced writes one by one and many at once: {summary}");
     assert!(measured.iter().all(|row| &row[verified] == "true"), "{summary}");

@@ -92,7 +92,8 @@ fn resuming_a_run_repeats_nothing() {
 fn ctrl_c_leaves_what_was_measured_and_no_children() {
     let dir = scratch();
     let mut child = harness(dir.path(), "writes-burst,writes-synced", &["--seconds", "6"]).spawn().unwrap();
-    let (summary, page) = (dir.path().join("results/one/summary.csv"), dir.path().join("results/latest/index.html"));
+    let summary = dir.path().join("results/one/summary.csv");
+    let page = dir.path().join("results/latest/index.html");
     // The page is written after the first block.
     wait_for(&mut child, |pid| read(&summary).lines().count() == 4 && page.exists() && !children(pid).is_empty());
     let before = children(child.id());
@@ -253,7 +254,8 @@ fn a_failover_reports_its_pause() {
 fn a_baseline_runs_beside_this_build_and_one_pair_is_inconclusive() {
     // The baseline is a wrapper script that logs each start.
     let dir = scratch();
-    let (place, log) = (tempfile::tempdir().unwrap(), dir.path().join("starts"));
+    let place = tempfile::tempdir().unwrap();
+    let log = dir.path().join("starts");
     let baseline = place.path().join("older-walrus");
     let script = format!("#!/bin/sh\necho \"$*\" >> {}\nexec {} \"$@\"\n", log.display(), walrus().display());
     std::fs::write(&baseline, script).unwrap();

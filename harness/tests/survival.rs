@@ -17,6 +17,7 @@ fn synced_records_survive_and_ignored_flushes_are_detected() {
     if walrus_faults::or_skip(walrus_faults::isolate_mounts()).is_none() {
         return;
     }
+
     let cut = "[[survival.crash]]\nsystems = ['walrus']\nevent = 'power-cut'\nsetting = 'defaults'\nafter_s = [1, 2]";
     let smoke = include_str!("../profiles/smoke.toml");
     let profile = tempfile::NamedTempFile::with_suffix(".toml").unwrap();
@@ -33,11 +34,13 @@ fn synced_records_survive_and_ignored_flushes_are_detected() {
         .unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{log}");
+
     let rows = csv::Reader::from_path(out.join("survival.csv")).unwrap().into_deserialize();
     let rows: Vec<Row> = rows.map(Result::unwrap).collect();
     assert_eq!(rows.len(), 5, "two settings on one node, two cuts of a cluster, and the control");
     for row in rows {
-        let (setting, event) = (row["setting"].as_str(), row["event"].as_str());
+        let setting = row["setting"].as_str();
+        let event = row["event"].as_str();
         assert_eq!((row["error"].as_str(), row["starts"].as_str()), ("", "true"), "{row:?}");
         let number = |name: &str| row[name].parse::<u64>().unwrap();
         let must_lose = event == "lying-disk" || (setting == "defaults" && row["nodes"] == row["nodes_cut"]);
@@ -50,6 +53,7 @@ fn synced_records_survive_and_ignored_flushes_are_detected() {
         let must_report = must_lose && event != "lying-disk";
         assert_eq!(!row["reported_loss"].is_empty(), must_report, "Walrus must report its data loss: {row:?}");
     }
+
     assert!(std::fs::read_to_string(out.join("index.html")).unwrap().contains("Crash tests"));
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().flatten().map(|entry| entry.file_name()).collect();
     assert_eq!(left, ["results"]);

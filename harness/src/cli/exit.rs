@@ -32,23 +32,10 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
             None
         }
     };
+
     match result {
         Ok(rows) => {
-            let failed: Vec<&SummaryRow> = rows.iter().filter(|row| !row.error.is_empty()).collect();
-            for row in &failed {
-                eprintln!("missing: {}: {}", row.run_id, row.error);
-            }
-            let page = out.join(report::PAGE_FILE);
-            if !rows.is_empty() {
-                println!("{} rows, {} of them failed", rows.len(), failed.len());
-            }
-            println!("open {}", page.display());
-            let crashes: Vec<SurvivalRow> = csv::read(&out.join(survival::FILE)).map_err(|error| error.to_string())?;
-            let failed_crashes: Vec<&SurvivalRow> = crashes.iter().filter(|row| !row.error.is_empty()).collect();
-            for row in &failed_crashes {
-                eprintln!("missing: {} of {}: {}", row.event.label(), row.system, row.error);
-            }
-            let is_complete = failed.is_empty() && failed_crashes.is_empty() && verdicts.is_some();
+            let is_complete = report_failures(&rows, out)? && verdicts.is_some();
             Ok(exit_code(is_complete, &verdicts.unwrap_or_default()))
         }
         Err(SessionError::Run(RunError::Interrupted)) => {
@@ -61,6 +48,25 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
         }
         Err(error) => Err(error.to_string()),
     }
+}
+
+/// Prints the runs and crash tests that failed, and the path of the page. Returns true if none did.
+fn report_failures(rows: &[SummaryRow], out: &Path) -> Result<bool, String> {
+    let failed: Vec<&SummaryRow> = rows.iter().filter(|row| !row.error.is_empty()).collect();
+    for row in &failed {
+        eprintln!("missing: {}: {}", row.run_id, row.error);
+    }
+    if !rows.is_empty() {
+        println!("{} rows, {} of them failed", rows.len(), failed.len());
+    }
+    println!("open {}", out.join(report::PAGE_FILE).display());
+
+    let crashes: Vec<SurvivalRow> = csv::read(&out.join(survival::FILE)).map_err(|error| error.to_string())?;
+    let failed_crashes: Vec<&SurvivalRow> = crashes.iter().filter(|row| !row.error.is_empty()).collect();
+    for row in &failed_crashes {
+        eprintln!("missing: {} of {}: {}", row.event.label(), row.system, row.error);
+    }
+    Ok(failed.is_empty() && failed_crashes.is_empty())
 }
 
 /// Chooses the exit code. A regression takes precedence over missing rows, because it was found without them.

@@ -202,6 +202,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     if args.baseline.is_some() {
         Baseline.check(&tools).map_err(|error| error.to_string())?;
     }
+
     let throttle = Throttle::read();
     let mut plan = Plan::make(&args.options(), throttle)?;
     let mut skipped = if clusters.is_empty() { BTreeSet::new() } else { select::remote(&mut plan, &clusters) };
@@ -212,6 +213,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         report_findings(missing.into_values().collect())?;
         return Err("nothing that was selected can run".into());
     }
+
     let out = args.out.clone().unwrap_or_else(|| default_out(&args.profile));
     let before = ResumeState::of(&out).map_err(|error| error.to_string())?;
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
@@ -227,16 +229,19 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     if !args.yes && !confirm(estimate::of_plan(&plan).seconds > 1800.0 || !clusters.is_empty())? {
         return Ok(EXIT_INTERRUPTED);
     }
+
     let bench = BenchDir::make(&args.bench_dir)?;
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
     let env = Env { raw_settings: before.raw_settings, ..environment(tools, &bench.0) };
     let found = preflight::check(&plan, &bench.0, &env.tools);
     let mut warnings = report_findings(missing.into_values().chain(found).collect())?;
+
     let mut described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle);
     described["skipped"] = serde_json::json!(skipped);
     // A control must not be added to a run with other systems, which the report would then take for the same one.
     described["fingerprint"]["control"] = serde_json::json!(args.control);
     resume::check(&out, &described["fingerprint"])?;
+
     let warmed = host::memory::warm_and_measure(&env.bench_dir, plan.profile.warm_memory_bytes);
     let result = warmed.map_err(SessionError::from).and_then(|freed_memory| {
         if let Some(warning) = freed_memory.and_then(FreedMemory::warning) {
@@ -249,13 +254,19 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         provenance::save(&out, &described).map_err(RunError::from)?;
         Session::open(env, &plan, &out)?.verbose(args.verbose).run()
     });
+
     drop(bench);
-    for cluster @ RemoteCluster { name, prefix, .. } in &clusters {
+    clean_up(&clusters);
+    conclude(result, &out)
+}
+
+/// Removes what the run has created on remote clusters.
+fn clean_up(clusters: &[RemoteCluster]) {
+    for cluster @ RemoteCluster { name, prefix, .. } in clusters {
         // The terminal may be gone after SIGHUP, which must not prevent the clean-up.
         let _ = writeln!(std::io::stderr(), "{name}: removing the topics and groups named {prefix}*");
         cluster.clean_up().unwrap_or_else(|error| eprintln!("warning: {name}: {error}; delete them by hand"));
     }
-    conclude(result, &out)
 }
 
 impl RunArgs {

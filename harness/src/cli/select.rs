@@ -102,7 +102,9 @@ pub(super) fn remote(plan: &mut Plan, clusters: &[RemoteCluster]) -> BTreeSet<Sk
     });
     // This machine only runs the clients, so its memory does not matter.
     plan.burst_bytes = plan.profile.burst_bytes_max;
-    (plan.profile.warm_memory_bytes, plan.profile.raw_trials_max, plan.dirty_bytes) = (0, 0, 0);
+    plan.profile.warm_memory_bytes = 0;
+    plan.profile.raw_trials_max = 0;
+    plan.dirty_bytes = 0;
     skipped
 }
 

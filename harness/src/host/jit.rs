@@ -57,7 +57,8 @@ mod tests {
         let pids = [std::process::id()];
         assert_eq!(Jit::start(&pids).busiest_pct(), None);
         let compile = move || {
-            let (jit, deadline) = (Jit::start(&pids), std::time::Instant::now() + Duration::from_mins(1));
+            let jit = Jit::start(&pids);
+            let deadline = std::time::Instant::now() + Duration::from_mins(1);
             while jit.busiest_pct().expect("a compiler thread") <= BUSY_PCT {
                 assert!(std::time::Instant::now() < deadline);
             }

@@ -55,7 +55,8 @@ fn free_socket_buffers() -> io::Result<()> {
 
 /// Evicts the pages that are not in use, and returns the percentage of the files that remains.
 fn evict_unused(dir: &Path) -> Result<f64, RunError> {
-    let (mut cached, mut all) = (0, 0);
+    let mut cached = 0;
+    let mut all = 0;
     visit(dir, &mut |file| {
         // SAFETY: the descriptor is open for the length of the call; no memory is passed.
         unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
@@ -142,7 +143,8 @@ mod tests {
 
     #[test]
     fn a_file_that_was_sent_to_another_cpu_is_evicted() {
-        let (Some((dir, file)), &[first, .., last]) = (cached_file(), &allowed_cpus()[..]) else { return };
+        let Some((dir, file)) = cached_file() else { return };
+        let [first, .., last] = allowed_cpus()[..] else { return };
         let transfer = move || {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
             let sender = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -62,7 +62,8 @@ pub fn thread_cpu(pid: u32) -> HashMap<u32, Duration> {
 /// Returns the CPU time of a process, including exited threads. `/proc/<pid>/stat` is too coarse: its 10 ms tick is
 /// about what a broker uses per second under light load.
 fn cpu_clock(pid: u32) -> Option<Duration> {
-    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    let mut clock = 0;
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: both calls write only what their last argument points to.
     let is_read = unsafe {
         libc::clock_getcpuclockid(pid.cast_signed(), &raw mut clock) == 0
@@ -140,7 +141,8 @@ impl Device {
     /// Returns the whole disk (not the partition) that holds `dir`, if there is one.
     pub fn of(dir: &Path) -> Option<Device> {
         let dev = fs::metadata(dir).ok()?.dev();
-        let (major, minor) = (libc::major(dev), libc::minor(dev));
+        let major = libc::major(dev);
+        let minor = libc::minor(dev);
         let sys = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
         // Flushes are counted for the whole disk, not for its partitions.
         let disk = if sys.join("partition").exists() { sys.parent()?.to_owned() } else { sys };

@@ -131,6 +131,7 @@ impl Plan {
             profile.open_s = seconds;
             profile.open_warmup_s = profile.open_warmup_s.min(seconds / 4.0);
         }
+
         let mut blocks = Vec::new();
         for table in tables(&profile, &options.workloads)? {
             add_blocks(&table, &profile, options, &mut blocks)?;
@@ -140,6 +141,7 @@ impl Plan {
             fit_retention(case, &profile, throttle);
             fit_backlog(case, &profile);
         }
+
         let survival = survival_subjects(&profile, options)?;
         if blocks.is_empty() && survival.is_empty() {
             return Err("no rows match the selection; `harness systems` lists the systems".into());
@@ -185,6 +187,7 @@ impl Plan {
         let profile = &self.profile;
         let warmup_s = profile.open_warmup_s + f64::from(case.extra_warmup_s);
         let volume = self.burst_bytes * u64::from(case.volume_pct) / 100;
+
         let (seconds, payload_bytes) = match case.kind {
             // A cluster on one machine writes every byte once per replica.
             Kind::Burst => (profile.closed_s_max, Some(volume / u64::from(case.replicas))),
@@ -201,6 +204,7 @@ impl Plan {
             Kind::Compaction => (FIXTURE_S_MAX, case.compaction_payload_bytes()),
             Kind::Queue => (profile.timed_s, case.backlog_records.map(|records| records * case.keyed_record_bytes())),
         };
+
         Load {
             record_bytes: case.record_bytes(),
             body: case.body,
@@ -323,6 +327,7 @@ fn add_blocks(
         let mut chosen: Vec<RowName> = rows.clone();
         add_custom_systems(&mut chosen, &case, profile, options);
         chosen.retain(|row| is_wanted(row, &case, options) && (systems.is_empty() || systems.contains(&row.system)));
+
         let rounds = options.rounds.or(table.rounds).unwrap_or(profile.rounds);
         let has_ceilings = profile.ceilings && has_ceilings(&case);
         let has_subject = wants_raw || chosen.iter().any(|row| !row.is_raw());
@@ -332,12 +337,14 @@ fn add_blocks(
         } else if !shows_disk_limit {
             chosen.retain(|row| row.ceiling().is_none());
         }
+
         if options.has_baseline {
             add_baseline(&mut chosen);
         }
         if options.has_control {
             add_controls(&mut chosen);
         }
+
         let only_raw = wants_raw && has_ceilings;
         if !chosen.is_empty() || only_raw {
             if blocks.iter().any(|block| block.workload == workload.name && block.case.key() == case.key()) {

@@ -52,7 +52,8 @@ pub fn rounds(table: &Table, wanted: &[String]) -> Vec<Round> {
     let is_listed = |system: &String| table.crash.iter().any(|crash| crash.systems.contains(system));
     let mut rounds = Vec::new();
     for crash in &table.crash {
-        let (nodes, [earliest_s, latest_s]) = (crash.nodes.unwrap_or(1), crash.after_s);
+        let nodes = crash.nodes.unwrap_or(1);
+        let [earliest_s, latest_s] = crash.after_s;
         let mut systems = crash.systems.clone();
         if nodes == 1 && systems.iter().any(|system| system == MODEL) {
             systems.extend(wanted.iter().filter(|system| !is_listed(system)).cloned());

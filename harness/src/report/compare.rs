@@ -47,7 +47,8 @@ pub struct Comparison {
 
 /// Compares the second run with the first.
 pub fn compare(before: &Results, after: &Results) -> Comparison {
-    let (old, new) = (before.groups(), after.groups());
+    let old = before.groups();
+    let new = after.groups();
     let by_key: HashMap<&RowKey, &RowGroup<'_>> = new.iter().map(|g| (&g.key, g)).collect();
     let is_new = |g: &RowGroup<'_>| by_key.contains_key(&g.key);
     let name = |g: &RowGroup<'_>| format!("{}: {}", work(&g.key), labels::row_name(&g.key));
@@ -61,10 +62,11 @@ pub fn compare(before: &Results, after: &Results) -> Comparison {
 
 fn differences(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference> {
     let key = &after.key;
-    let (before, after) = (&in_rounds_of(before, after), &in_rounds_of(after, before));
+    let old_rounds = in_rounds_of(before, after);
+    let new_rounds = in_rounds_of(after, before);
     let compare = |measure: Measure| {
-        let old = view::read(before, measure)?;
-        let new = view::read(after, measure)?;
+        let old = view::read(&old_rounds, measure)?;
+        let new = view::read(&new_rounds, measure)?;
         let what = match measure {
             Measure::GapMs => ", longest gap",
             Measure::P99Us => ", p99",
@@ -120,7 +122,8 @@ fn warnings(before: &Results, after: &Results) -> Vec<String> {
             let value = results.env.pointer(path);
             value.map_or("unknown".to_owned(), |v| provenance::readable(path, v))
         };
-        let (old, new) = (describe(before), describe(after));
+        let old = describe(before);
+        let new = describe(after);
         if old != new {
             all.push(format!("different {what}: {name} changed from {old} to {new}"));
         }
@@ -137,7 +140,8 @@ fn warnings(before: &Results, after: &Results) -> Vec<String> {
 
 /// Returns a warning that names the systems whose settings differ between the runs.
 fn other_settings(before: &Results, after: &Results) -> Option<String> {
-    let (old, new) = (before.env["settings"].as_object()?, after.env["settings"].as_object()?);
+    let old = before.env["settings"].as_object()?;
+    let new = after.env["settings"].as_object()?;
     let changed = old.iter().filter(|(system, settings)| new.get(*system).is_some_and(|now| now != *settings));
     let names: Vec<&str> = changed.map(|(system, _)| system.as_str()).collect();
     (!names.is_empty()).then(|| format!("different settings for {}", names.join(", ")))

@@ -152,8 +152,9 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
     let length = groups.iter().map(|group| group.rows[0].duration_s.round()).fold(0.0, f64::max);
     let length = if case.case.kind.has_rate() { format!(", for {}", seconds(length)) } else { String::new() };
     let better = if measure.better() == Better::Higher { "Higher" } else { "Lower" };
-    let (about, load, rounds) =
-        (labels::workload(&case.workload).1, labels::load(&groups.first()?.key.case), marks(&groups));
+    let about = labels::workload(&case.workload).1;
+    let load = labels::load(&groups.first()?.key.case);
+    let rounds = marks(&groups);
     (!sections.is_empty()).then(|| Figure {
         title: view::title(case, measure),
         subtitle: format!("{about}\n{load}{length}. {rounds} {better} is better.").trim().to_owned()
@@ -211,7 +212,8 @@ fn with_timeline(mut figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
     let strip = |group: &RowGroup<'_>| {
         let row = group.typical(Measure::of_case(case));
         let gap_s = row.gap_ms.filter(|_| row.is_valid())? / 1e3;
-        let (samples, ramp_s) = (view.results.throughput.get(&row.run_id)?, row.ramp_s.unwrap_or(0.0));
+        let samples = view.results.throughput.get(&row.run_id)?;
+        let ramp_s = row.ramp_s.unwrap_or(0.0);
         let points = rates(samples);
         let gap = gap_start(&points, ramp_s, gap_s, row.records_per_s).map(|start_s| (start_s, gap_s));
         Some(Strip { series: series(view, &group.key, points), rate: row.records_per_s, ramp_s, gap })

@@ -66,6 +66,7 @@ impl Line {
         let kind = case.case.kind;
         let is_like = groups.iter().all(|group| view.is_like(&first.key, &group.key));
         let cells: Vec<Option<Reading>> = chosen.iter().map(|group| view::read((*group)?, measure)).collect();
+
         let length = first.spread(|row| Some(row.duration_s)).map(|length| seconds(length.median.round()));
         let conditions: Vec<String> = labels::conditions(&case).filter(|words| !label.contains(words)).collect();
         let about = [
@@ -79,8 +80,12 @@ impl Line {
             }),
             Some(view::rounds(&groups)),
         ];
+
         let mut notes = view::notes(&groups, measure);
-        notes.extend((!is_like).then_some("the clients differ"));
+        if !is_like {
+            notes.push("the clients differ");
+        }
+
         cells.iter().any(Option::is_some).then(|| Self {
             label: label.to_owned(),
             about: about.into_iter().flatten().collect::<Vec<_>>().join(", "),

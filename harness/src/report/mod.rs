@@ -105,6 +105,7 @@ fn summary(view: &View<'_>) -> String {
     let results = view.results;
     let card = Scorecard::of(view);
     let image = |title: &str, stem: &str| format!("![{title}]({}/{stem}.svg)", chart::CHART_DIR);
+
     let failed = results.failed().map(|row| {
         let key = RowKey::of(row);
         format!(
@@ -118,6 +119,7 @@ fn summary(view: &View<'_>) -> String {
     let quality =
         notices(results).into_iter().filter(|notice| matches!(notice.0, "rows" | "failures")).map(|notice| notice.1);
     let problems = failed.chain(skipped).chain(provenance::warnings(&results.env)).chain(quality);
+
     let paragraphs = [
         Some(format!("# {}", card.title())),
         Some(machine_line(view)),
@@ -145,7 +147,8 @@ fn machine_line(view: &View<'_>) -> String {
 
 /// Returns what is wrong with the run as a whole, each with the id of the part of the page that has the details.
 fn notices(results: &Results) -> Vec<(&'static str, String)> {
-    let (failed, skipped) = (results.failed().count(), provenance::skipped(&results.env).len());
+    let failed = results.failed().count();
+    let skipped = provenance::skipped(&results.env).len();
     let warnings = provenance::warnings(&results.env).len();
     let crashes = results.survival.iter().filter(|row| !row.error.is_empty()).count();
     let all = [

@@ -94,7 +94,8 @@ fn raw(results: &Results) -> Markup {
         vec![labels::case_name(&key), labels::row_name(&key), row.round.to_string(), error.to_owned()]
     };
     let failures: Vec<Vec<String>> = results.failed().map(failure).collect();
-    let (warnings, groups) = (provenance::warnings(&results.env), results.groups());
+    let warnings = provenance::warnings(&results.env);
+    let groups = results.groups();
     html! {
         p.files {
             @for file in files.iter().filter(|file| results.dir.join(file).exists()) { a href=(file) { (file) } " " }

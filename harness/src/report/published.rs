@@ -235,7 +235,8 @@ mod tests {
 
     #[test]
     fn a_published_run_is_read_back_as_it_was() {
-        let (run, results) = (run(|_| {}), tempfile::tempdir().unwrap());
+        let run = run(|_| {});
+        let results = tempfile::tempdir().unwrap();
         let [file, page] = publish(run.path(), results.path()).unwrap();
         assert!(file.ends_with("machines/2026-12-18-amd-epyc-tm-2-cores.json"), "{}", file.display());
         assert_eq!(read(&file).unwrap().rows, Results::load(run.path()).unwrap().rows);
@@ -302,7 +303,8 @@ mod tests {
             lost,
             ..SurvivalRow::blank("kafka", Deployment::Networked, Setting::Defaults, Crash { event, after_s: 3.0 })
         };
-        let (run, results) = (run(|_| {}), tempfile::tempdir().unwrap());
+        let run = run(|_| {});
+        let results = tempfile::tempdir().unwrap();
         let with = |crashes: &[SurvivalRow]| {
             crate::results::csv::rewrite(&run.path().join(survival::FILE), crashes).unwrap();
             publish(run.path(), results.path())

@@ -145,8 +145,11 @@ pub fn tail_row(workload: &str, system: &str, variant: &str, per_s: f64, p99_us:
 /// Returns a power cut after `after_s` that lost the last `lost_s` seconds of writes.
 pub fn power_cut(system: &str, setting: Setting, after_s: f64, lost_s: f64) -> SurvivalRow {
     let mut row = SurvivalRow::blank(system, Deployment::Networked, setting, Crash { event: Event::PowerCut, after_s });
-    (row.after_s, row.records_acked, row.lost) = (after_s, (after_s * 1e4) as u64, (lost_s * 1e4) as u64);
-    (row.starts, row.serves_after_s) = (Some(true), Some(if system == "walrus" { 0.09 } else { 13.1 }));
+    row.after_s = after_s;
+    row.records_acked = (after_s * 1e4) as u64;
+    row.lost = (lost_s * 1e4) as u64;
+    row.starts = Some(true);
+    row.serves_after_s = Some(if system == "walrus" { 0.09 } else { 13.1 });
     if system == "walrus" && lost_s > 0.0 {
         row.reported_loss = "possible_loss".into();
     }
@@ -184,7 +187,8 @@ pub fn full() -> Fixture {
     }
     f.crashes.push(power_cut("walrus", Setting::Defaults, 70.0, 4.5));
     f.add(&plain_row("writes-synced", "walrus", "put-tuned", 9.0e9), |row| {
-        (row.verified, row.error) = (false, "lost 3 acknowledged records <of topic 2>".into());
+        row.verified = false;
+        row.error = "lost 3 acknowledged records <of topic 2>".into();
     });
     f
 }
@@ -229,7 +233,8 @@ pub fn external(clusters: &[&str]) -> Fixture {
                 row.client = Client::Librdkafka;
                 row.case.replicas = 3;
                 row.flags.add(Flag::External);
-                (row.peak_rss_mb, row.cpu_s_per_million_server) = (None, None);
+                row.peak_rss_mb = None;
+                row.cpu_s_per_million_server = None;
             });
         }
     }

@@ -148,7 +148,8 @@ pub(crate) fn has_rows(dir: &Path) -> bool {
 pub(crate) fn point_latest_at(out: &Path) {
     // The run being resumed may be `latest` itself.
     let Ok(out) = out.canonicalize() else { return };
-    let (Some(parent), Some(name)) = (out.parent(), out.file_name()) else { return };
+    let Some(parent) = out.parent() else { return };
+    let Some(name) = out.file_name() else { return };
     let link = parent.join("latest");
     if link.is_symlink() {
         let _ = std::fs::remove_file(&link);

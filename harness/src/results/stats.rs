@@ -28,7 +28,8 @@ impl Spread {
         let mut sorted: Vec<f64> = values.iter().copied().filter(|v| v.is_finite()).collect();
         sorted.sort_by(f64::total_cmp);
         let count = sorted.len();
-        let (min, max) = (*sorted.first()?, *sorted.last()?);
+        let min = *sorted.first()?;
+        let max = *sorted.last()?;
         let median = f64::midpoint(sorted[(count - 1) / 2], sorted[count / 2]);
         Some(Self { median, min, max, count })
     }

@@ -27,7 +27,8 @@ pub(super) struct Backlog<'a> {
 
 impl<'a> Backlog<'a> {
     pub(super) fn write(run: &'a Run<'a>, row: &mut SummaryRow) -> Result<Backlog<'a>, RunError> {
-        let (case, topics) = (&run.task.case, vec![format!("{}-backlog", run.setup.topics[0])]);
+        let case = &run.task.case;
+        let topics = vec![format!("{}-backlog", run.setup.topics[0])];
         let setup = Setup { topics, retention_bytes: None, segment_bytes: None, ..run.setup.clone() };
         let spawn = |job| Worker::spawn(&Spec { setup: setup.clone(), ..run.spec(job) }, None);
         let mut backlog = Backlog { run, setup: setup.clone(), reader: None, start_s: Some(run.task.load.warmup_s) };

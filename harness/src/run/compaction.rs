@@ -37,18 +37,21 @@ impl Run<'_> {
         // The directory also holds the broker's own files, which are not part of the topic's size.
         let other_bytes = used_bytes(&self.setup.data_dir);
         let topic_mb = || used_bytes(&self.setup.data_dir).saturating_sub(other_bytes) as f64 / 1e6;
+
         // The kill follows the compaction instead of the writes.
         let written = Run { setup: self.setup.clone(), kill: false, ..*self }.load(server, outcome, true)?;
         let server = server.as_deref_mut().ok_or_else(|| RunError::System("the system has no server".into()))?;
         if written.rejected > 0 || Some(written.bytes) < self.task.load.payload_bytes {
             return Err(RunError::System(format!("only {} records were written before compaction", written.records)));
         }
+
         let before_mb = topic_mb();
         let (duration, reading) = compact(self.system, &self.setup, server, stored_bytes, self.env.device.as_ref())?;
         let drained = Drained { duration_s: duration.as_secs_f64(), records, bytes, ..Drained::default() };
         self.account(&drained, 0.0, &reading, outcome);
         outcome.summary.size_before_mb = Some(before_mb);
         outcome.summary.size_after_mb = Some(topic_mb());
+
         if self.kill {
             outcome.summary.flags.add(Flag::Killed);
             server.kill()?;
@@ -76,12 +79,15 @@ pub(super) fn compact(
     };
     let mut worker = Worker::spawn(&spec, None)?;
     wait_ready(&worker)?;
+
     // Every broker starts with its input on the disk and in the page cache.
     host::quiesce()?;
     let mut directory = Shrinking::new(used_bytes(&setup.data_dir), bytes, setup.segment_bytes.unwrap_or(0));
-    let (meter, started) = (Meter::start(worker.pid(), Some(server.pids()), device.cloned()), Instant::now());
+    let meter = Meter::start(worker.pid(), Some(server.pids()), device.cloned());
+    let started = Instant::now();
     worker.send("go")?;
     worker.receive(WORKER_TIMEOUT, "turning compaction on")?;
+
     let mut last_change = (started.elapsed(), meter.read());
     loop {
         check_stop()?;

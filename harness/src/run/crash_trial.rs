@@ -73,6 +73,7 @@ impl Subject<'_> {
         // Flush the installation and the topics first, as on a long-running server, so that only records are at risk.
         let prepare = if self.row.event == Event::LyingDisk { Machine::lie_about_flushes } else { Machine::flush };
         self.machines.iter().try_for_each(prepare)?;
+
         client.send("go")?;
         let writing = Instant::now();
         let crash_at = writing + Duration::from_secs_f64(self.trial.at_s());
@@ -141,15 +142,20 @@ impl Subject<'_> {
         let reader = self.client(Job::Inspect { acked_sets })?;
         reader.receive(WORKER_TIMEOUT, "waiting for the system to recover")?;
         let row = &mut self.row;
-        (row.starts, row.serves_after_s) = (Some(true), Some(restarted.elapsed().as_secs_f64()));
+        row.starts = Some(true);
+        row.serves_after_s = Some(restarted.elapsed().as_secs_f64());
+
         let protocol::Event::Inspected { verification: found, reported_loss } =
             reader.receive(WORKER_TIMEOUT, "reading the surviving records")?
         else {
             return Err(RunError::WorkerDied);
         };
-        (row.lost, row.holes, row.altered, row.invented) =
-            (found.missing, found.holes, found.altered, found.never_sent);
+        row.lost = found.missing;
+        row.holes = found.holes;
+        row.altered = found.altered;
+        row.invented = found.never_sent;
         row.reported_loss = reported_loss.unwrap_or_default();
+
         if row.event == Event::LyingDisk && row.lost == 0 {
             let text = "the control experiment lost no records although its disk ignored flushes, so the power cuts \
                 of this run are inconclusive";

@@ -6,7 +6,7 @@
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Ceiling, Durability};
 
-use crate::plan::case::Kind;
+use crate::plan::case::{Case, Kind};
 use crate::plan::profile::{Profile, RowName, needs_warm_up};
 use crate::plan::{Block, Plan, page_cache_bytes};
 use crate::run::WARM_PASSES;
@@ -105,20 +105,15 @@ fn preparation_s(profile: &Profile) -> f64 {
 
 /// Estimates the cost of one run of one row.
 pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
-    let (case, load) = (&block.case, plan.load(&block.case, row));
-    let (replicas, longest_s) = (f64::from(case.replicas), load.seconds.unwrap_or(0.0));
+    let case = &block.case;
+    let load = plan.load(&block.case, row);
+    let replicas = f64::from(case.replicas);
+    let longest_s = load.seconds.unwrap_or(0.0);
     let warm_up = WarmUp { window_s: plan.profile.warmup_window_s, s_max: plan.profile.warmup_s_max };
     let model = CostModel::of(row, case.durability, jvm_start_s(plan, block, row)).on(case.replicas);
     let compressed = case.stored_record_bytes() / case.record_bytes().mean();
-    let full_speed = match case.kind {
-        Kind::Sustained => DEVICE_BYTES_PER_S / replicas,
-        Kind::Transactions => TRANSACTIONS_BYTES_PER_S,
-        _ if case.offset_commits => TRANSACTIONS_BYTES_PER_S,
-        _ if case.groups > 0 => KEYED_BYTES_PER_S / replicas / f64::from(case.groups).sqrt(),
-        Kind::Compaction => model.bytes_per_s,
-        _ if case.codec.is_some() => KEYED_BYTES_PER_S,
-        _ => case.batch_bytes.map_or(model.bytes_per_s, |bytes| f64::from(bytes) * BATCHES_PER_S),
-    };
+
+    let full_speed = full_speed(case, &model);
     let bytes_per_s = load.rate_per_s.map_or(full_speed, |rate| rate * case.record_bytes().mean());
     // The payload that retention keeps, which a ramp has to write first.
     let kept = case.retention_bytes.map(|bytes| (bytes * case.partition_replicas()) as f64 / replicas / compressed);
@@ -126,6 +121,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let bytes = ramp_bytes + (bytes_per_s * longest_s).min(load.payload_bytes.map_or(f64::MAX, |bytes| bytes as f64));
     let backlog = plan.backlog_bytes(case) as f64;
     let load_s = ramp_bytes / full_speed + (bytes - ramp_bytes) / bytes_per_s + backlog / KEYED_BYTES_PER_S;
+
     let drain_s = if case.kind == Kind::Queue { longest_s } else { 0.0 };
     let reads = match case.kind {
         _ if row.ceiling().is_some() => 0.0,
@@ -135,17 +131,34 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
         _ => 1.0,
     };
     let read_s = drain_s + reads * (0.5 + (bytes.min(kept.unwrap_or(bytes)) + backlog) / READ_BYTES_PER_S);
+
     let offloaded = if case.tiered { backlog } else { 0.0 };
     let written_bytes = (bytes + backlog + offloaded) * compressed * model.amplification;
     let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
+
     let load_warm_up_s = if needs_warm_up(&row.system) { warm_up.likely_s() / f64::from(block.rounds) } else { 0.0 };
     let read_into_cache = if case.kind == Kind::ReadCold { bytes } else { 0.0 };
     let warming_s = (page_cache_bytes(case, &load) as f64 + read_into_cache) / WARMED_BYTES_PER_S + load_warm_up_s;
+
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
     Estimate {
         seconds: model.start_s + f64::from(case.partitions) * PARTITION_S + warming_s + load_s + read_s + writeback_s,
         written_bytes,
         held_bytes: held_bytes.max(if needs_warm_up(&row.system) { warm_up.disk_bytes() } else { 0.0 }),
+    }
+}
+
+/// Returns the payload bytes per second that a closed loop reaches.
+fn full_speed(case: &Case, model: &CostModel) -> f64 {
+    let replicas = f64::from(case.replicas);
+    match case.kind {
+        Kind::Sustained => DEVICE_BYTES_PER_S / replicas,
+        Kind::Transactions => TRANSACTIONS_BYTES_PER_S,
+        _ if case.offset_commits => TRANSACTIONS_BYTES_PER_S,
+        _ if case.groups > 0 => KEYED_BYTES_PER_S / replicas / f64::from(case.groups).sqrt(),
+        Kind::Compaction => model.bytes_per_s,
+        _ if case.codec.is_some() => KEYED_BYTES_PER_S,
+        _ => case.batch_bytes.map_or(model.bytes_per_s, |bytes| f64::from(bytes) * BATCHES_PER_S),
     }
 }
 

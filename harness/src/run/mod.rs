@@ -181,6 +181,7 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
         run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
         return run.measure_remote(cluster, servers.warm_up.s_max, outcome);
     }
+
     system.check(&env.tools)?;
     host::cores::pin_servers();
     if !system.needs_warmup() {
@@ -190,6 +191,7 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
         // A clean stop would fsync records that are about to be deleted, which takes longer than the round itself.
         return server.map_or(Ok(()), |mut server| Ok(server.kill()?));
     }
+
     run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
     let mut running = servers.take(run.system, &mut run.setup, task)?;
     outcome.summary.warmup_s = running.warmed_s;
@@ -253,44 +255,45 @@ impl Run<'_> {
 
     /// Runs the write load. If `unmeasured`, as in a read case, its results are discarded.
     fn load(&self, server: &mut MaybeServer, outcome: &mut Outcome, unmeasured: bool) -> Result<Drained, RunError> {
-        let (case, load) = (&self.task.case, &self.task.load);
+        let case = &self.task.case;
+        let load = &self.task.load;
         let mut backlog =
             (case.kind == Kind::Backlog).then(|| Backlog::write(self, &mut outcome.summary)).transpose()?;
         let command = self.system.worker_command(&self.setup)?;
         let spec = self.spec(Job::Load(self.task.load.clone()));
         let mut worker = Worker::spawn(&spec, command)?;
         wait_ready(&worker)?;
+
         // Write back the warm-up's data now, so that its I/O does not fall into the measurement.
         host::quiesce()?;
         // Warm the page cache last, because the host soon reclaims free pages.
         host::memory::warm_page_cache(&self.env.bench_dir, plan::page_cache_bytes(case, load))?;
+
         let mut meter = self.go(&mut worker, server.as_deref())?;
         let mut scrap = Outcome { summary: outcome.summary.clone(), throughput: Vec::new(), latencies: Vec::new() };
-        let (mut kill_at_s, mut held_bytes) = (load.kill_at_s, 0);
+        let mut kill_at_s = load.kill_at_s;
+        let mut held_bytes = 0;
         let mut on_sample = |t_ms: u64| {
             let t_s = t_ms as f64 / 1e3;
-            if let (Some(_), Some(server)) = (kill_at_s.take_if(|at_s| t_s >= *at_s), server.as_mut()) {
+            if kill_at_s.take_if(|at_s| t_s >= *at_s).is_some()
+                && let Some(server) = server.as_mut()
+            {
                 server.kill_leader_of(&self.setup.topics[0])?;
             }
             if let Some(bytes_max) = case.disk_bytes_max() {
                 held_bytes = held_bytes.max(walrus_drivers::dir_bytes(&self.setup.data_dir));
-                // A broker whose deletions lag may use more than was planned, as long as the disk has room.
-                let is_disk_full = || host::mount::free_bytes(&self.setup.data_dir).is_none_or(|free| free < 2 << 30);
-                if held_bytes > 2 * bytes_max || held_bytes > bytes_max && is_disk_full() {
-                    return Err(RunError::System(format!(
-                        "retention let the data grow to {} MB",
-                        held_bytes / 1_000_000
-                    )));
-                }
+                self.check_disk_use(held_bytes, bytes_max)?;
             }
             backlog.as_mut().map_or(Ok(()), |backlog| backlog.start_if_due(t_s))
         };
         let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, &mut on_sample)?;
+
         let mut reading = meter.read();
         outcome.summary.peak_disk_mb = (held_bytes > 0).then(|| held_bytes as f64 / 1e6);
         if let Some(backlog) = backlog {
             backlog.finish(&mut outcome.summary)?;
         }
+
         let mut settle_s = 0.0;
         if self.kill {
             if let Some(server) = server {
@@ -299,20 +302,31 @@ impl Run<'_> {
             // An embedded worker holds the data. A networked one may not exit cleanly without its server.
             worker.kill()?;
             outcome.summary.flags.add(Flag::Killed);
+            if let Some(server) = server {
+                server.restart()?;
+            }
         } else {
             settle_s = watch::settle(&mut worker)?;
             reading = meter.read();
             worker.quit()?;
         }
-        if let (true, Some(server)) = (self.kill, server) {
-            server.restart()?;
-        }
+
         let target = if unmeasured { &mut scrap } else { &mut *outcome };
         self.account(&drained, settle_s, &reading, target);
         if unmeasured {
             outcome.throughput.clear();
         }
         Ok(drained)
+    }
+
+    /// Fails if retention lets the data grow far beyond the planned `bytes_max`.
+    fn check_disk_use(&self, held_bytes: u64, bytes_max: u64) -> Result<(), RunError> {
+        // A broker whose deletions lag may use more than was planned, as long as the disk has room.
+        let is_disk_full = || host::mount::free_bytes(&self.setup.data_dir).is_none_or(|free| free < 2 << 30);
+        if held_bytes > 2 * bytes_max || held_bytes > bytes_max && is_disk_full() {
+            return Err(RunError::System(format!("retention let the data grow to {} MB", held_bytes / 1_000_000)));
+        }
+        Ok(())
     }
 
     /// Snapshots the counters and starts a worker that is ready.

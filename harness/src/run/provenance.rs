@@ -248,7 +248,8 @@ mod tests {
         });
         fs::write(out.path().join(ENV_FILE), env.to_string()).expect("written");
         fs::write(out.path().join(csv::SUMMARY_FILE), "").expect("written");
-        let (earlier, keys) = (of(), [(Durability::Synced, true), (Durability::PageCache, false)]);
+        let earlier = of();
+        let keys = [(Durability::Synced, true), (Durability::PageCache, false)];
         assert_eq!((earlier.burst_bytes, earlier.raw_settings.len()), (Some(5), 2));
         assert!(keys.iter().all(|key| earlier.raw_settings.contains_key(key)));
         assert_eq!(earlier.raw_settings[&keys[1]]["buffer_bytes"].as_integer(), Some(7));

@@ -31,6 +31,7 @@ impl Run<'_> {
         row.flags.add(Flag::External);
         row.case.nodes = cluster.brokers;
         row.case.replicas = cluster.replicas;
+
         let topics = self.setup.topics.clone();
         let named = |phase: &str| topics.iter().map(|topic| format!("{}{phase}{topic}", cluster.prefix)).collect();
         if self.task.round == 1 && warm_up_s_max > 0.0 {
@@ -39,11 +40,14 @@ impl Run<'_> {
             warm_up::remove_topics(self.system, &self.setup)?;
             row.warmup_s = warmed?;
         }
+
         self.setup.topics = named("");
         let measured = self.measure(&mut None, outcome);
         let row = &mut outcome.summary;
         // These were measured on the client's machine.
-        (row.peak_rss_mb, row.disk_bytes_per_payload_byte, row.device_flushes) = (None, None, None);
+        row.peak_rss_mb = None;
+        row.disk_bytes_per_payload_byte = None;
+        row.device_flushes = None;
         let client_cores = row.cpu_s_per_million_client.unwrap_or(0.0) * row.records_per_s / 1e6;
         if client_cores > CLIENT_BOUND_SHARE * f64::from(self.env.cores) {
             row.flags.add(Flag::ClientBound);
@@ -53,7 +57,8 @@ impl Run<'_> {
 
     /// Applies the row's load without measuring it, and returns the seconds that it took.
     fn warm_remote(&self, seconds: f64) -> Result<f64, RunError> {
-        let (seconds, payload_bytes) = (Some(seconds), Some(WARM_UP_BYTES));
+        let seconds = Some(seconds);
+        let payload_bytes = Some(WARM_UP_BYTES);
         // As a burst, the whole volume would first be built in the client's memory.
         let load = Load {
             seconds,

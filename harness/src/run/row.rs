@@ -28,44 +28,29 @@ impl Run<'_> {
         if drained.records == 0 && row.error.is_empty() {
             row.error = "no record was acknowledged".into();
         }
-        row.settle_s = settle_s;
-        row.p50_us = histogram::at(&drained.latency_us, 50.0);
-        row.p99_us = histogram::at(&drained.latency_us, 99.0);
-        row.p999_us = histogram::at(&drained.latency_us, 99.9);
-        row.p9999_us = histogram::at(&drained.latency_us, 99.99);
         // A short run may be over within its first interval.
         row.peak_records_per_s = peak(&outcome.throughput).map(|best| best.max(row.records_per_s));
+        row.ramp_s = drained.ramp.map(|ramp| ramp.seconds);
+        row.settle_s = settle_s;
+        row.rejected_records = drained.rejected;
+        latencies(row, drained);
+
         reading.fill(row, self.env.cores);
-        if task.case.kind == Kind::Failover {
-            // The killed node's counters are lost, so the totals before and after are not comparable.
-            (row.cpu_s_per_million_server, row.disk_bytes_per_payload_byte, row.peak_rss_mb) = (None, None, None);
-        }
-        if task.case.kind == Kind::Transactions {
-            row.commits_per_s = Some(row.records_per_s / f64::from(task.case.partitions));
-        }
-        if task.case.kind == Kind::Compaction {
-            reading.fill_compaction(row);
-        }
+        fill_kind(row, reading);
         if task.case.slow_fsync {
             reading.fill_slow_fsync(row);
         }
-        if task.case.kind == Kind::Queue {
-            row.records_per_cpu_s = row.cpu_s_per_million_server.map(|cpu_s| 1e6 / cpu_s);
-        }
+
         if is_saturated(row, self.env.cores) {
             row.flags.add(Flag::Saturated);
         }
-        row.ramp_s = drained.ramp.map(|ramp| ramp.seconds);
-        row.quiet_p99_us = drained.quiet_p99_us;
         if let Some(flag) = limit(&task.load, task.case.kind, drained) {
             row.flags.add(flag);
         }
-        row.rejected_records = drained.rejected;
-        row.gap_ms = drained.longest_pause_ms;
-        row.late_p99_us = histogram::at(&drained.lateness_us, 99.0);
         if task.case.durability == Durability::Synced {
             self.require_flushes(row);
         }
+
         let achieved_per_s = row.records_per_s;
         outcome.latencies = drained
             .latency_us
@@ -115,6 +100,32 @@ fn rates(row: &mut SummaryRow, drained: &Drained) {
     let seconds = row.duration_s.max(1e-9);
     row.records_per_s = row.records_acked as f64 / seconds;
     row.payload_mb_per_s = row.payload_bytes_total as f64 / seconds / 1e6;
+}
+
+fn latencies(row: &mut SummaryRow, drained: &Drained) {
+    row.p50_us = histogram::at(&drained.latency_us, 50.0);
+    row.p99_us = histogram::at(&drained.latency_us, 99.0);
+    row.p999_us = histogram::at(&drained.latency_us, 99.9);
+    row.p9999_us = histogram::at(&drained.latency_us, 99.99);
+    row.quiet_p99_us = drained.quiet_p99_us;
+    row.late_p99_us = histogram::at(&drained.lateness_us, 99.0);
+    row.gap_ms = drained.longest_pause_ms;
+}
+
+/// Fills in the columns that depend on the kind of case. The rates and the costs must already be set.
+fn fill_kind(row: &mut SummaryRow, reading: &Reading) {
+    match row.case.kind {
+        Kind::Failover => {
+            // The killed node's counters are lost, so the totals before and after are not comparable.
+            row.cpu_s_per_million_server = None;
+            row.disk_bytes_per_payload_byte = None;
+            row.peak_rss_mb = None;
+        }
+        Kind::Transactions => row.commits_per_s = Some(row.records_per_s / f64::from(row.case.partitions)),
+        Kind::Compaction => reading.fill_compaction(row),
+        Kind::Queue => row.records_per_cpu_s = row.cpu_s_per_million_server.map(|cpu_s| 1e6 / cpu_s),
+        _ => {}
+    }
 }
 
 /// Returns a flag if a timed run hit its volume limit, or a fixed volume or a ramp hit its time limit.
@@ -226,7 +237,8 @@ mod tests {
     #[test]
     fn only_a_fixed_rate_that_needs_nearly_all_cores_is_saturated() {
         let mut row = plain_row("writes-burst", "kafka", "tuned", 1e5);
-        (row.cpu_s_per_million_client, row.cpu_s_per_million_server) = (Some(6.0), Some(12.0));
+        row.cpu_s_per_million_client = Some(6.0);
+        row.cpu_s_per_million_server = Some(12.0);
         assert!(!is_saturated(&row, 2), "a closed loop");
         row.case.kind = Kind::Tail;
         assert!(is_saturated(&row, 2) && !is_saturated(&row, 4));

@@ -242,6 +242,7 @@ impl<'a> Session<'a> {
         if self.has_result(&task.run_id) {
             return Ok(());
         }
+
         let estimated_s = estimate::of_row(self.plan, block, &task.row).seconds;
         check_stop()?;
         let started = Instant::now();
@@ -258,6 +259,7 @@ impl<'a> Session<'a> {
         {
             outcome = run::run(&self.env, &mut self.servers, task)?;
         }
+
         self.pace.record(estimated_s, started.elapsed().as_secs_f64());
         if self.is_verbose || !outcome.summary.error.is_empty() {
             self.log(&progress_line(&label, &outcome.summary));
@@ -403,7 +405,8 @@ mod tests {
     #[test]
     #[cfg(feature = "kafka")]
     fn a_warm_broker_is_killed_once_and_walrus_after_every_block_of_writes() {
-        let (out, plan) = (tempfile::tempdir().unwrap(), plan("quick"));
+        let out = tempfile::tempdir().unwrap();
+        let plan = plan("quick");
         let session = Session::open(env(out.path()), &plan, out.path()).unwrap();
         let tasks: Vec<Task> = plan.blocks.iter().flat_map(|block| session.tasks(block, block.rounds)).collect();
         let kills = |system: &str| -> Vec<bool> {
@@ -419,7 +422,8 @@ mod tests {
 
     #[test]
     fn a_system_that_joins_later_is_not_paired_with_old_rows() {
-        let (out, plan) = (tempfile::tempdir().unwrap(), plan("reference"));
+        let out = tempfile::tempdir().unwrap();
+        let plan = plan("reference");
         let mut session = Session::open(env(out.path()), &plan, out.path()).unwrap();
         let tasks = session.tasks(&plan.blocks[0], 1);
         for task in tasks.iter().filter(|task| task.row.system != "nats") {

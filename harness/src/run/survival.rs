@@ -36,7 +36,8 @@ pub fn pending(round: &Round, out: &Path) -> Option<Round> {
 /// Runs the pending part of a round and saves its rows in `out`. Calls `log` with one line per system.
 pub fn run(env: &Env, round: &Round, out: &Path, log: impl Fn(&str)) -> Result<(), SessionError> {
     let Some(Round { systems, trial }) = pending(round, out) else { return Ok(()) };
-    let (path, dir) = (out.join(FILE), env.bench_dir.join(NAME));
+    let path = out.join(FILE);
+    let dir = env.bench_dir.join(NAME);
     let mut rows: Vec<SurvivalRow> = csv::read(&path)?;
     let workers: Vec<_> = systems.iter().map(|system| spawn(env, system, trial, &dir.join(system))).collect();
     // Restarts are timed, so they begin only when all systems have crashed, and run one at a time.

@@ -82,11 +82,13 @@ impl WarmServers {
         let server = running.server.as_deref().ok_or_else(|| RunError::System("the system has no server".into()))?;
         setup.data_dir = running.data_dir.path().to_owned();
         setup.endpoint = Some(server.endpoint().to_owned());
+
         let started = Instant::now();
         let is_transactional = task.case.kind == Kind::Transactions;
         if running.rehearsed.insert(if is_transactional { "transactions" } else { "small requests" }.to_owned()) {
             self.warm_up.rehearse(system, server, &self.warm_up.small_requests(system, setup, &task.load))?;
         }
+
         let own = self.warm_up.own_load(system, setup, task)?;
         running.warmed_s = 0.0;
         if running.rehearsed.insert(own.key()) {
@@ -100,7 +102,9 @@ impl WarmServers {
     fn start(&self, system: &dyn System, setup: &Setup, key: Option<Key>) -> Result<Running, RunError> {
         let data_dir = tempfile::Builder::new().prefix("server-").tempdir_in(&self.dir)?;
         let mut setup = Setup { data_dir: data_dir.path().to_owned(), ..setup.clone() };
-        setup.variant.extend(key.is_some().then(|| walrus_drivers::SUSPENDABLE.to_owned()));
+        if key.is_some() {
+            setup.variant.push(walrus_drivers::SUSPENDABLE.to_owned());
+        }
         let server = system.start(&setup)?;
         Ok(Running { server, warmed_s: 0.0, key, rehearsed: HashSet::new(), data_dir })
     }

@@ -112,7 +112,8 @@ impl WarmUp {
         let load = Load { seconds: Some(windows * self.window_s), warmup_s, ..task.load.clone() };
         let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
         if let Some(bytes) = task.case.compacted_stored_bytes() {
-            (part.spec.job, part.compacted_bytes) = (Job::Load(task.load.clone()), Some(bytes));
+            part.spec.job = Job::Load(task.load.clone());
+            part.compacted_bytes = Some(bytes);
         }
         Ok(part)
     }

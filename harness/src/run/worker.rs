@@ -38,6 +38,7 @@ impl Worker {
                 Ok(())
             });
         }
+
         let mut child = command.spawn()?;
         let stdin = child.stdin.take();
         let stdout = child.stdout.take().ok_or(RunError::WorkerDied)?;
@@ -50,6 +51,7 @@ impl Worker {
                 }
             }
         });
+
         let mut worker = Worker { child, stdin, events };
         worker.send(&serde_json::to_string(spec).map_err(std::io::Error::from)?)?;
         Ok(worker)

@@ -60,7 +60,8 @@ impl Followed {
 
 impl Followers {
     pub(super) fn new(setup: &Setup, load: &Load) -> Followers {
-        let (assignment, names) = (Assignment::of(setup), setup.partition_names());
+        let assignment = Assignment::of(setup);
+        let names = setup.partition_names();
         let groups = load.groups.max(u32::from(load.tail)) as usize;
         let consumers = if load.groups > 0 { MEMBERS } else { names.len() };
         let followed = |(topic, name): (usize, &String)| Followed {
@@ -106,7 +107,8 @@ impl Followers {
             Some(prefix) => (consumer / MEMBERS, session.join(&format!("{prefix}-{}", consumer / MEMBERS))?),
             None => (0, Box::new(Alone(consumer, session.consumer(consumer, true)?)) as Box<dyn GroupMember>),
         };
-        let (mut latencies, mut has_records) = (Latencies::default(), false);
+        let mut latencies = Latencies::default();
+        let mut has_records = false;
         while !self.is_stopped() {
             if !has_records {
                 self.assigned[consumer].store(member.assigned(), Relaxed);
@@ -116,7 +118,8 @@ impl Followers {
                 let Some(header) = followed.verifier().accept(record) else { return };
                 followed.records.fetch_add(1, Relaxed);
                 let Some(schedule) = self.schedule.get() else { return };
-                let (topics, slot) = (self.assignment.topics_of(header.producer), self.assignment.slot_of(topic));
+                let topics = self.assignment.topics_of(header.producer);
+                let slot = self.assignment.slot_of(topic);
                 let number = header.sequence * topics + slot;
                 if let Some(latency) = schedule.latency(header.producer, number, Instant::now()) {
                     latencies.record(latency);
@@ -146,12 +149,14 @@ impl Followers {
     pub(super) fn catch_up(&self, acked_sets: &[AckedSet]) {
         let all = || self.partitions.iter().flatten();
         all().for_each(|followed| followed.verifier().learn(acked_sets));
-        let (mut seen, mut seen_at) = (0, Instant::now());
+        let mut seen = 0;
+        let mut seen_at = Instant::now();
         while !self.is_stopped() && seen_at.elapsed() < IDLE_TIMEOUT && !all().all(|one| one.verifier().is_complete()) {
             std::thread::sleep(POLL_INTERVAL);
             let records = all().map(|followed| followed.records.load(Relaxed)).sum();
             if records > seen {
-                (seen, seen_at) = (records, Instant::now());
+                seen = records;
+                seen_at = Instant::now();
             }
         }
     }

@@ -22,7 +22,8 @@ const SERVES_WITHIN: Duration = Duration::from_mins(2);
 
 /// Reports when the system has recovered, then verifies the surviving records.
 pub(super) fn run(setup: &Setup, session: &dyn Session, acked_sets: &[AckedSet]) -> Result<Verification, WorkerError> {
-    let (topics, threads) = (setup.topics.len(), setup.producers);
+    let topics = setup.topics.len();
+    let threads = setup.producers;
     let assignment = Assignment::of(setup);
     session.create_topics()?;
     for_each_topic(topics, threads, |topic| {
@@ -70,7 +71,8 @@ fn write_marker(session: &dyn Session, producer: u32, topic: usize, name: &str) 
 /// Passes every record before the marker to the verifier.
 fn read_to_marker(session: &dyn Session, topic: usize, verifier: &mut TopicVerifier) -> Result<(), DriverError> {
     let mut consumer = session.consumer(topic, false)?;
-    let (mut last_record_at, mut at_end) = (Instant::now(), false);
+    let mut last_record_at = Instant::now();
+    let mut at_end = false;
     while !at_end {
         let records = consumer.fetch(FETCH_WAIT, &mut |bytes| {
             at_end |= record::peek(bytes).is_some_and(|header| header.producer == MARKER);

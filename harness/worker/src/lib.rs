@@ -139,6 +139,7 @@ fn run_job(spec: &Spec, session: &dyn Session, opening: Instant) -> Result<(), W
             send_event(&Event::Drained(Box::new(drained)))?;
             settle(session)
         }
+
         Job::Verify { acked_sets, threads, kept_min } => {
             let open_s = opening.elapsed().as_secs_f64();
             let verification = match spec.setup.usage {
@@ -148,52 +149,57 @@ fn run_job(spec: &Spec, session: &dyn Session, opening: Instant) -> Result<(), W
             send_event(&Event::Verified { verification, open_s })?;
             settle(session)
         }
+
         Job::Inspect { acked_sets } => {
             let verification = inspect::run(&spec.setup, session, acked_sets)?;
             let reported_loss = session.reported_loss()?;
             send_event(&Event::Inspected { verification, reported_loss })?;
             settle(session)
         }
+
         // `run` handles this job before opening a session.
         Job::Crash(_) => Ok(()),
+
         Job::Read { records, threads, passes } => {
             let drained = read::measure(&spec.setup, session, *records, *threads, *passes)?;
             send_event(&Event::Drained(Box::new(drained)))?;
             settle(session)
         }
+
         Job::Compact => {
             if ready()? {
-                let started = Instant::now();
-                session.start_compaction()?;
-                send_event(&Event::Settled { seconds: started.elapsed().as_secs_f64() })?;
+                timed(|| session.start_compaction())?;
             }
             settle(session)
         }
-        Job::Offload { timeout } => {
-            let started = Instant::now();
-            session.move_to_bucket(*timeout)?;
-            Ok(send_event(&Event::Settled { seconds: started.elapsed().as_secs_f64() })?)
-        }
-        Job::Remove => {
-            let started = Instant::now();
-            if !session.remove_topics()? {
-                let error = "this system cannot remove topics from a running server".to_owned();
-                return Ok(send_event(&Event::Failed { error })?);
-            }
-            Ok(send_event(&Event::Settled { seconds: started.elapsed().as_secs_f64() })?)
-        }
+
+        Job::Offload { timeout } => timed(|| session.move_to_bucket(*timeout)),
+        Job::Remove => remove_topics(session),
     }
+}
+
+fn remove_topics(session: &dyn Session) -> Result<(), WorkerError> {
+    let started = Instant::now();
+    let event = if session.remove_topics()? {
+        Event::Settled { seconds: started.elapsed().as_secs_f64() }
+    } else {
+        Event::Failed { error: "this system cannot remove topics from a running server".to_owned() }
+    };
+    Ok(send_event(&event)?)
+}
+
+/// Runs `work`, and tells the harness how long it took.
+fn timed(work: impl FnOnce() -> Result<(), DriverError>) -> Result<(), WorkerError> {
+    let started = Instant::now();
+    work()?;
+    Ok(send_event(&Event::Settled { seconds: started.elapsed().as_secs_f64() })?)
 }
 
 /// Serves `settle` commands until any other command or the end of input.
 fn settle(session: &dyn Session) -> Result<(), WorkerError> {
     while let Some(command) = read_command()? {
         match command.as_str() {
-            "settle" => {
-                let started = Instant::now();
-                session.settle()?;
-                send_event(&Event::Settled { seconds: started.elapsed().as_secs_f64() })?;
-            }
+            "settle" => timed(|| session.settle())?,
             _ => return Ok(()),
         }
     }

@@ -60,7 +60,8 @@ pub(super) struct Ramp {
 
 impl Ramp {
     pub(super) fn new(setup: &Setup, measured_s: f64) -> Ramp {
-        let (retention_bytes, segment_bytes) = (setup.retention_bytes.unwrap_or(0), setup.segment_bytes.unwrap_or(0));
+        let retention_bytes = setup.retention_bytes.unwrap_or(0);
+        let segment_bytes = setup.segment_bytes.unwrap_or(0);
         Ramp { measured_s, retention_bytes, segment_bytes, window: VecDeque::new(), end: None }
     }
 

@@ -63,6 +63,7 @@ pub(super) fn verify(
     let acked_sets = survivors.as_ref().map_or(acked_sets, |survivors| survivors);
     // The count of compressed records reads one partition, and needs all of its offsets.
     let is_countable = !setup.is_partitioned() && keys.is_none() && kept_min.is_none();
+
     let (found, all) = mpsc::channel();
     for_each_topic(names.len(), threads, |topic| {
         let read = |is_trimmed| {
@@ -71,14 +72,7 @@ pub(super) fn verify(
         };
         let mut verification = match kept_min {
             None => read(false)?.finish(),
-            // Retention may delete one more segment after the last write, and the read then starts again.
-            Some(kept_min) => loop {
-                let start_offset = session.start_offset(topic)?;
-                let verifier = read(start_offset > 0);
-                if session.start_offset(topic)? <= start_offset {
-                    break verifier?.finish_retained(start_offset, kept_min);
-                }
-            },
+            Some(kept_min) => read_retained(session, topic, kept_min, read)?,
         };
         if let Some(codec) = setup.codec.filter(|_| is_countable) {
             verification.without_codec = verification.records.saturating_sub(session.count_compressed(topic, codec)?);
@@ -86,12 +80,29 @@ pub(super) fn verify(
         let _ = found.send(verification);
         Ok(())
     })?;
+
     drop(found);
     let mut sum = Verification::default();
     for verification in all {
         sum.add(&verification);
     }
     Ok(sum)
+}
+
+/// Verifies a topic with retention, which may delete one more segment after the last write. The read then starts again.
+fn read_retained(
+    session: &dyn Session,
+    topic: usize,
+    kept_min: u64,
+    read: impl Fn(bool) -> Result<TopicVerifier, DriverError>,
+) -> Result<Verification, DriverError> {
+    loop {
+        let start_offset = session.start_offset(topic)?;
+        let verifier = read(start_offset > 0);
+        if session.start_offset(topic)? <= start_offset {
+            return Ok(verifier?.finish_retained(start_offset, kept_min));
+        }
+    }
 }
 
 /// Passes all records of a topic to the verifier.
@@ -132,11 +143,13 @@ pub(super) fn measure(
     if !ready()? {
         return Err(std::io::Error::other("expected `go`").into());
     }
+
     let start = Instant::now();
     let mut duration = Duration::ZERO;
     with_samples(start, &progress, || {
         (1..).zip(&all).try_for_each(|(pass, consumers)| {
-            let (pass_start, last_ns) = (Instant::now(), AtomicU64::new(0));
+            let pass_start = Instant::now();
+            let last_ns = AtomicU64::new(0);
             for_each_topic(topics, threads, |topic| {
                 // The lock is uncontended, because each topic is read by one thread.
                 let mut consumer = consumers[topic].lock().unwrap_or_else(PoisonError::into_inner);
@@ -146,6 +159,7 @@ pub(super) fn measure(
             Ok::<_, WorkerError>(())
         })
     })?;
+
     let read = progress.records.load(Ordering::Relaxed);
     Ok(Drained {
         duration_s: duration.as_secs_f64(),

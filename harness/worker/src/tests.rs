@@ -196,7 +196,8 @@ fn broker(fault: Fault, fault_at: usize, kept: usize) -> Broker {
 
 /// Writes a topic of several partitions with retention. Returns what the groups found, and what reading back found.
 fn run(groups: u32, fault: Fault, fault_at: usize, kept: usize) -> (Verification, Verification) {
-    let (setup, broker) = (setup(), broker(fault, fault_at, kept));
+    let setup = setup();
+    let broker = broker(fault, fault_at, kept);
     let payload_bytes = Some((WRITTEN * PARTITIONS * SIZES.max) as u64);
     let load = Load { record_bytes: SIZES, payload_bytes, groups, seconds: Some(60.0), ..Load::default() };
     let drained = write::run(&setup, &broker, &load, || Ok(true)).unwrap();
@@ -265,7 +266,8 @@ fn a_compacted_topic_must_hold_exactly_the_last_value_of_each_key() {
         let drained = write::run(&setup, &broker, &load, || Ok(true)).unwrap();
         {
             let log = &mut broker.partitions[0].lock().unwrap().records;
-            let (overwritten, mut keys) = (log[0].clone(), HashSet::new());
+            let overwritten = log[0].clone();
+            let mut keys = HashSet::new();
             *log = log.drain(..).rev().filter(|record| keys.insert(record[..KEY_BYTES].to_vec())).collect();
             log.make_contiguous().reverse();
             change(log, overwritten);

@@ -52,7 +52,8 @@ pub(super) fn run(
     let job =
         Job { setup, session, load, followers: &followers, progress: progress.collect(), started: OnceLock::new() };
     let mut drained = std::thread::scope(|scope| {
-        let (job, followers) = (&job, &followers);
+        let job = &job;
+        let followers = &followers;
         let consumers: Vec<_> =
             (0..followers.consumers()).map(|id| scope.spawn(move || followers.run(session, id))).collect();
         let (messages, inbox) = mpsc::channel();
@@ -61,11 +62,13 @@ pub(super) fn run(
             scope.spawn(move || job.run_producer(id, &messages));
         }
         drop(messages);
+
         let outcome = job.coordinate(&inbox, ready).inspect(|drained| followers.catch_up(&drained.acked_sets));
         if let Some((_, limit)) = job.started.get_or_init(|| None) {
             limit.abort();
         }
         followers.stop();
+
         let mut end_to_end = Latencies::default();
         for consumer in consumers {
             end_to_end.add(&consumer.join().map_err(|_| WorkerError::Panic)??);
@@ -76,6 +79,7 @@ pub(super) fn run(
         }
         Ok::<_, WorkerError>(drained)
     })?;
+
     drop(job);
     drained.followed = followers.finish();
     Ok(drained)
@@ -108,9 +112,8 @@ impl<'a> Job<'a> {
             // would be a large part of the measured CPU time.
             return u64::from(setup.partitions);
         }
-        let (Some(retention_bytes), true, Some(_)) = (setup.retention_bytes, load.has_ramp, load.rate_per_s) else {
-            return 0;
-        };
+        let fills_retention = load.has_ramp && load.rate_per_s.is_some();
+        let Some(retention_bytes) = setup.retention_bytes.filter(|_| fills_retention) else { return 0 };
         // From here on, each rollover deletes a segment.
         let bytes = retention_bytes + setup.segment_bytes.unwrap_or(0);
         load.body.compression_ratio(setup.codec) * bytes * u64::from(setup.partitions)
@@ -126,48 +129,54 @@ impl<'a> Job<'a> {
 
     /// Runs one producer thread.
     fn run_producer(&self, id: u32, messages: &Sender<ProducerMessage>) {
-        let Job { setup, load, .. } = self;
-        let work = || -> Result<Option<ProducerResult>, DriverError> {
-            let mut producer = self.session.producer(id)?;
-            if let Some(keys) = Keys::of(setup) {
-                producer = keys.prepend(producer);
-            }
-            let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
-            let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
-            let pauses_after = load.kill_at_s.or(load.has_closed_ramp().then_some(0.0)).map(Duration::from_secs_f64);
-            let mut producer_loop =
-                ProducerLoop::new(id, Assignment::of(setup), &setup.partition_names(), load.record_bytes, load.body)
-                    .with_ack_log(ack_log)
-                    .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
-            self.followers.wait_ready()?;
-            let limit = self.limit(Instant::now(), Some(WAIT_S_MAX));
-            producer_loop.prefill(producer.as_mut(), self.prefill_records(), setup.in_flight_bytes, &limit)?;
-            let share = load.payload_bytes.filter(|_| load.is_burst).map(|bytes| bytes / u64::from(setup.producers));
-            let has_prebuilt = share.is_some_and(|bytes| producer_loop.prebuild(producer.as_mut(), bytes));
-            let _ = messages.send(ProducerMessage::Ready);
-            let Some((start, limit)) = self.started.wait() else { return Ok(None) };
-            let quiet = self.quiet_per_s(id).map(|rate| Schedule::new(*start, 1, rate, Duration::ZERO));
-            let (window, progress) =
-                ((!setup.one_in_flight).then_some(setup.in_flight_bytes), &self.progress[id as usize]);
-            let result = match quiet.or(self.schedule(*start)) {
-                Some(schedule) => producer_loop.run_open(producer.as_mut(), &schedule, limit, progress),
-                None if matches!(setup.usage, Usage::Transactions { .. }) => {
-                    producer_loop.run_transactions(producer.as_mut(), limit, progress)
-                }
-                None => producer_loop.run_closed(producer.as_mut(), window, limit, progress),
-            };
-            if has_prebuilt {
-                // Freeing the batches would take CPU time while other producers are still being timed. The worker runs
-                // only this job, so its exit frees them.
-                std::mem::forget(producer);
-            }
-            result.inspect_err(|_| limit.abort()).map(Some)
-        };
-        let _ = match work() {
+        let _ = match self.produce(id, messages) {
             Ok(Some(result)) => messages.send(ProducerMessage::Done(Box::new(result))),
             Ok(None) => Ok(()),
             Err(error) => messages.send(ProducerMessage::Failed(error)),
         };
+    }
+
+    /// Prepares a producer, and sends its records once the clock starts. Returns `None` if it never does.
+    fn produce(&self, id: u32, messages: &Sender<ProducerMessage>) -> Result<Option<ProducerResult>, DriverError> {
+        let Job { setup, load, .. } = self;
+        let mut producer = self.session.producer(id)?;
+        if let Some(keys) = Keys::of(setup) {
+            producer = keys.prepend(producer);
+        }
+
+        let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
+        let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
+        let pauses_after = load.kill_at_s.or(load.has_closed_ramp().then_some(0.0)).map(Duration::from_secs_f64);
+        let mut producer_loop =
+            ProducerLoop::new(id, Assignment::of(setup), &setup.partition_names(), load.record_bytes, load.body)
+                .with_ack_log(ack_log)
+                .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
+
+        self.followers.wait_ready()?;
+        let limit = self.limit(Instant::now(), Some(WAIT_S_MAX));
+        producer_loop.prefill(producer.as_mut(), self.prefill_records(), setup.in_flight_bytes, &limit)?;
+        let share = load.payload_bytes.filter(|_| load.is_burst).map(|bytes| bytes / u64::from(setup.producers));
+        let has_prebuilt = share.is_some_and(|bytes| producer_loop.prebuild(producer.as_mut(), bytes));
+        let _ = messages.send(ProducerMessage::Ready);
+
+        let Some((start, limit)) = self.started.wait() else { return Ok(None) };
+        let quiet = self.quiet_per_s(id).map(|rate| Schedule::new(*start, 1, rate, Duration::ZERO));
+        let window = (!setup.one_in_flight).then_some(setup.in_flight_bytes);
+        let progress = &self.progress[id as usize];
+        let result = match quiet.or(self.schedule(*start)) {
+            Some(schedule) => producer_loop.run_open(producer.as_mut(), &schedule, limit, progress),
+            None if matches!(setup.usage, Usage::Transactions { .. }) => {
+                producer_loop.run_transactions(producer.as_mut(), limit, progress)
+            }
+            None => producer_loop.run_closed(producer.as_mut(), window, limit, progress),
+        };
+
+        if has_prebuilt {
+            // Freeing the batches would take CPU time while other producers are still being timed. The worker runs
+            // only this job, so its exit frees them.
+            std::mem::forget(producer);
+        }
+        result.inspect_err(|_| limit.abort()).map(Some)
     }
 
     /// Waits until all producers and consumers are ready, starts the clock, reports samples and merges the results.
@@ -185,6 +194,7 @@ impl<'a> Job<'a> {
         if !ready()? {
             return Err(std::io::Error::other("expected `go`").into());
         }
+
         let start = Instant::now();
         let limit = self.limit(start, load.seconds.filter(|_| !load.has_closed_ramp()));
         if let Some(schedule) = self.schedule(start) {
@@ -194,7 +204,8 @@ impl<'a> Job<'a> {
 
         let mut ramp = load.seconds.filter(|_| load.has_closed_ramp()).map(|seconds| Ramp::new(self.setup, seconds));
         let sample_every = if load.kill_at_s.is_some() { SAMPLE_OFTEN } else { SAMPLE_EVERY };
-        let (mut results, mut next_sample) = (Vec::new(), start + sample_every);
+        let mut results = Vec::new();
+        let mut next_sample = start + sample_every;
         while results.len() < progress.len() {
             match inbox.recv_timeout(next_sample.saturating_duration_since(Instant::now())) {
                 Ok(ProducerMessage::Done(result)) => results.push(*result),
@@ -240,7 +251,9 @@ impl<'a> Job<'a> {
         let (records, bytes) = sums(&self.progress);
         let last_ack = results.iter().map(|result| result.last_ack).max().unwrap_or(start);
         let pause = results.iter().filter_map(|result| result.longest_pause).max();
-        let (mut latencies, mut lateness, mut quiet_p99_us) = (Latencies::default(), Latencies::default(), None);
+        let mut latencies = Latencies::default();
+        let mut lateness = Latencies::default();
+        let mut quiet_p99_us = None;
         for result in &results {
             if self.quiet_per_s(result.acked_set.producer).is_some() {
                 quiet_p99_us = histogram::at(&result.latencies.percentiles_us(), 99.0);

@@ -174,7 +174,8 @@ fn a_loss_is_given_in_seconds_and_a_total_loss_is_a_lower_bound() {
     assert_eq!(ratio(&line(&f, "Synced writes lost")).as_deref(), Some("1.00"));
 
     let mut dead = power_cut("kafka", Setting::Defaults, 70.0, 0.0);
-    (dead.starts, dead.error) = (Some(false), "timed out".into());
+    dead.starts = Some(false);
+    dead.error = "timed out".into();
     f.crashes.push(dead);
     assert_eq!(cell(&line(&f, "Writes lost"), 1).text, "everything");
     assert!(cell(&line(&f, "Restart"), 1).is_failed());
@@ -321,7 +322,8 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |name: &str| fs::read_to_string(root.join(name)).expect("a file");
     let results = reference();
-    let (view, readme) = (View::of(&results), read("README.md"));
+    let view = View::of(&results);
+    let readme = read("README.md");
     let full = Scorecard::of(&view);
     let worst = full.lines.iter().filter(|line| line.is_loss() && !line.is_cost()).map(Line::factor).reduce(f64::max);
     assert_eq!(full.headlines().len(), 6, "a line of `HEADLINES` is missing");

@@ -155,7 +155,8 @@ impl ProducerLoop {
             }
             self.collect(producer, HELD_WAIT, None, &progress)?;
         }
-        (self.acked_records, self.acked_bytes) = (0, 0);
+        self.acked_records = 0;
+        self.acked_bytes = 0;
         Ok(())
     }
 
@@ -275,7 +276,8 @@ impl ProducerLoop {
     fn send(&mut self, producer: &mut dyn Producer, bytes: u64) -> Result<(), DriverError> {
         let sequence_number = self.next_sequence_number;
         let topics = self.checkers.len() as u64;
-        let (slot, sequence) = (sequence_number % topics, sequence_number / topics);
+        let slot = sequence_number % topics;
+        let sequence = sequence_number / topics;
         let header = Header { producer: self.id, sequence };
         let record = self.pool.record(sequence_number, header, &mut self.checkers[slot as usize]);
         self.next_sequence_number += 1;

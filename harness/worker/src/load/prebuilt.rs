@@ -14,7 +14,8 @@ impl ProducerLoop {
     /// Builds the batches for the next `bytes` of payload. Returns false without building any if the client cannot do
     /// that, or if the producer has several topics, because a batch then has no contiguous range of sequence numbers.
     pub fn prebuild(&mut self, producer: &mut dyn Producer, bytes: u64) -> bool {
-        let (Some(prebuilder), [checker]) = (producer.as_prebuilder(), &mut self.checkers[..]) else { return false };
+        let Some(prebuilder) = producer.as_prebuilder() else { return false };
+        let [checker] = &mut self.checkers[..] else { return false };
         let topic = self.assignment.topic(self.id, 0);
         let end_bytes = self.pool.bytes_before(self.next_sequence_number) + bytes;
         let mut sequence = self.next_sequence_number;

@@ -121,8 +121,11 @@ impl Producer for AtOnce {
     }
 
     fn poll(&mut self, _wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
-        let (first_sequence, count) = (self.acked, self.stored - self.acked);
-        acks.extend((count > 0).then_some(Ack { first_sequence, count, ok: true }));
+        let first_sequence = self.acked;
+        let count = self.stored - self.acked;
+        if count > 0 {
+            acks.push(Ack { first_sequence, count, ok: true });
+        }
         self.acked = self.stored;
         Ok(())
     }

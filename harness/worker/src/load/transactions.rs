@@ -25,7 +25,8 @@ impl ProducerLoop {
         let records = self.checkers.len() as u64;
         // The producers abort at different times.
         for number in u64::from(self.id).. {
-            let (first, commit) = (self.next_sequence_number, !number.is_multiple_of(ABORT_STRIDE));
+            let first = self.next_sequence_number;
+            let commit = !number.is_multiple_of(ABORT_STRIDE);
             let bytes = self.pool.bytes_before(first + records) - self.pool.bytes_before(first);
             producer.begin_transaction()?;
             self.send_and_wait(producer, records)?;
