@@ -43,8 +43,5 @@ pub(super) fn open_store(
     }
     // A release before 0.3.0 would not replay the writeback journal, and would misread reused files.
     store.raise_version(STORE_VERSION_LEVEL_3)?;
-    store.enable_index_limits();
-    store.enable_file_reuse();
-    store.enable_writeback_journal();
     Ok(store)
 }

@@ -41,6 +41,10 @@
 //!
 //! After a failed write or fsync, for example on a full disk, the topic rejects appends until the log is opened again.
 //! Reads, retention and deletion still work.
+//!
+//! With [`Durability::PageCache`], the bytes of deleted records can stay in the directory for some minutes, although
+//! they cannot be read. A busy topic overwrites the files of deleted segments, which take at most a quarter of the free
+//! space meanwhile, and small writes to hundreds of topics are copied to a journal so that they share an fsync.
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod appender;

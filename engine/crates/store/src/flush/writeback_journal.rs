@@ -16,7 +16,7 @@ use std::fs::{self, File};
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -32,7 +32,7 @@ use crate::recovery::data_dir::Identity;
 use crate::recovery::read_footer;
 use crate::segment::Inner;
 use crate::write::journal::{self, PAGE};
-use crate::{SegmentSpec, Shared, Store, StoreError};
+use crate::{SegmentSpec, Shared, StoreError};
 
 /// The two files take turns as the current one.
 pub(crate) const FILE_NAMES: [&str; 2] = ["writeback-0", "writeback-1"];
@@ -52,7 +52,6 @@ pub(crate) struct WritebackJournal {
     dir: PathBuf,
     id: u64,
     file_bytes: u64,
-    is_enabled: AtomicBool,
     /// Held during I/O. Only the holder of the writeback schedule locks it.
     state: Mutex<State>,
 }
@@ -93,14 +92,6 @@ pub(super) struct Round {
     parts: u32,
     /// Each segment, and the end of its copy.
     segments: Vec<(Arc<Inner>, FlushedMark)>,
-}
-
-impl Store {
-    /// Lets small page-cache writes to many segments share their fsyncs. Call it only once no earlier release can open
-    /// the directory, because it would not replay them.
-    pub fn enable_writeback_journal(&self) {
-        self.running.shared.writeback_journal.is_enabled.store(true, Ordering::Relaxed);
-    }
 }
 
 impl Round {
@@ -160,14 +151,14 @@ impl WritebackJournal {
     pub(crate) fn new(dir: &Path, id: u64) -> Self {
         let share = segment_files::volume(dir).map_or(u64::MAX, |volume| volume.total_bytes / FILE_SHARE);
         let file_bytes = share.clamp(PAGE, FILE_BYTES);
-        Self { dir: dir.to_owned(), id, file_bytes, is_enabled: AtomicBool::new(false), state: Mutex::default() }
+        Self { dir: dir.to_owned(), id, file_bytes, state: Mutex::default() }
     }
 
     /// Returns true if the journal accepts another round.
     pub(super) fn has_space(&self) -> bool {
         let state = self.state.lock();
         let is_full = state.current.as_ref().is_some_and(|current| current.end >= self.file_bytes);
-        self.is_enabled.load(Ordering::Relaxed) && !state.is_held && !is_full
+        !state.is_held && !is_full
     }
 
     /// Makes the round's batches durable. Returns false on failure, and the caller must then fsync their segments.

@@ -135,12 +135,6 @@ impl Store {
         self.running.shared.fences.register_ahead(segments)
     }
 
-    /// Gives the replicas that are registered from now on an index limit; see [`FencedReplica::index_limit`]. Call it
-    /// only once no earlier release can open the directory, because it would write past the limits.
-    pub fn enable_index_limits(&self) {
-        self.running.shared.fences.enable_limits();
-    }
-
     /// Returns the number of records in this node's file of a segment that is sealed at `count`. Blocks on I/O.
     pub fn held(&self, spec: SegmentSpec, count: u64) -> Result<u64, StoreError> {
         recovery::held(self.sealed(spec, count).inner(), count).map(|held| held.count)

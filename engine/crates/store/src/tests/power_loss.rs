@@ -180,7 +180,6 @@ pub(super) fn an_empty_fenced_replica_survives_a_crash_before_its_seal(config: S
 
 /// Returns a registered segment that has an index limit.
 fn limited(store: &Store, spec: SegmentSpec) -> Segment {
-    store.enable_index_limits();
     let segment = store.create(spec);
     store.record_replicas(&[(segment.clone(), true)], Some(spec.uid)).unwrap();
     segment

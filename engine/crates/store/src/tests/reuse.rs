@@ -61,7 +61,6 @@ fn old_file(store: &Store, partition: u64) -> SegmentUid {
 
 /// Puts the store under the load at which it keeps expired files.
 fn make_busy(store: &Store) {
-    store.enable_file_reuse();
     let shared = &store.running.shared;
     assert!(shared.expired.take(shared, reusing().uid, 0).is_none());
 }
@@ -282,10 +281,8 @@ fn deleting_a_segment_or_filling_the_disk_frees_the_old_bytes() {
 #[test]
 fn only_a_few_large_files_without_another_name_are_kept() {
     let (dir, store, _) = new_store();
-    ask_for_spare(&store);
-    store.running.shared.spares.release_all(&store.running.shared);
     let kept_after = |uid| store.remove(uid).map(|()| other_files(dir.path())).unwrap();
-    assert_eq!(kept_after(old_file(&store, 9)), 0, "the feature level does not allow it");
+    assert_eq!(kept_after(old_file(&store, 9)), 0, "no partition is busy");
     make_busy(&store);
     assert_eq!(kept_after(spec(1, Durability::PageCache).uid), 0, "it is small");
     let linked = old_file(&store, 9);

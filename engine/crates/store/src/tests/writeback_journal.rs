@@ -47,18 +47,12 @@ fn cut_power(store: Store, dir: &Path) {
 }
 
 impl Fixture {
-    fn disabled(partitions: u64) -> Self {
+    fn new(partitions: u64) -> Self {
         let (dir, store, disk) = new_store();
         let now = Instant::now() + Duration::from_hours(1);
         *without_threads(&store).background.schedule.lock() = Schedule::new(INTERVAL, now);
         let segments = (1..=partitions).map(|partition| store.create(cached(partition))).collect();
         Fixture { store, disk, segments, now, dir }
-    }
-
-    fn new(partitions: u64) -> Self {
-        let fixture = Fixture::disabled(partitions);
-        fixture.store.enable_writeback_journal();
-        fixture
     }
 
     /// Advances the time and runs all work that is due. Returns the number of fsyncs.
@@ -123,11 +117,10 @@ fn small_writes_share_one_fsync_and_survive_a_power_failure() {
 }
 
 #[test]
-fn nothing_is_copied_below_the_feature_level_or_for_few_files() {
-    for mut fixture in [Fixture::disabled(3), Fixture::new(1)] {
-        assert_eq!(fixture.trickle(), fixture.segments.len() as u64);
-        assert_eq!(journal_files(fixture.dir.path()), 0);
-    }
+fn nothing_is_copied_for_few_files() {
+    let mut fixture = Fixture::new(1);
+    assert_eq!(fixture.trickle(), 1);
+    assert_eq!(journal_files(fixture.dir.path()), 0);
 }
 
 #[test]

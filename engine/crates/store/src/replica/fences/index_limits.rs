@@ -14,7 +14,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -107,22 +106,12 @@ impl Windows {
 }
 
 impl Fences {
-    /// Gives the replicas that are registered from now on an index limit.
-    pub(crate) fn enable_limits(&self) {
-        self.has_limits.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns the limit of a newly registered replica.
-    pub(super) fn first_limit(&self) -> Option<u64> {
-        self.has_limits.load(Ordering::Relaxed).then_some(HEADROOM_MIN)
-    }
-
     /// Returns the limit of a replica that is registered while its predecessor begins. It passes on half of the
     /// predecessor's headroom, because a busy segment may end before it needs a renewal, which would pass on all of it.
-    pub(super) fn inherited_limit(&self, uid: SegmentUid) -> Option<u64> {
+    pub(super) fn inherited_limit(&self, uid: SegmentUid) -> u64 {
         let previous = self.get(SegmentUid { number: uid.number.saturating_sub(1), ..uid });
         let inherited = previous.and_then(|entry| entry.index_limit).unwrap_or(0) / 2;
-        self.first_limit().map(|limit| limit.max(inherited))
+        inherited.max(HEADROOM_MIN)
     }
 
     /// Decides whether a page-cache replica may write `records` now. Does no I/O.
@@ -225,10 +214,9 @@ mod tests {
         SegmentSpec { uid: uid(number), epoch: Epoch(1), durability, segment_entries: 6 * MIN, segment_bytes: 1 << 30 }
     }
 
-    /// Returns fences with limits, in which segments 1 and 2 are registered.
+    /// Returns fences in which segments 1 and 2 are registered.
     fn registered(dir: &std::path::Path) -> Fences {
         let fences = open(dir, 0);
-        fences.enable_limits();
         fences.register(&[(uid(1), EntryKind::Fresh), (uid(2), EntryKind::Plain)]).unwrap();
         fences
     }
@@ -245,12 +233,11 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_was_registered_without_a_limit_never_gets_one() {
+    fn a_replica_whose_entry_was_created_by_a_fence_never_gets_a_limit() {
         let dir = tempfile::tempdir().unwrap();
         let fences = open(dir.path(), 0);
-        fences.register(&[(uid(1), EntryKind::Fresh)]).unwrap();
+        fences.record([uid(1), uid(2)], |entry| entry.fence_epoch = Epoch(1)).unwrap();
         fences.register_ahead(&[uid(2)]).unwrap();
-        fences.enable_limits();
         fences.register(&[(uid(1), EntryKind::Clean)]).unwrap();
         assert_eq!(fences.admit(&spec(1), 0..9 * MIN), AdmittedUpTo(u64::MAX));
         assert_eq!([1, 2].map(|number| limit(&fences, number)), [None, None]);

@@ -16,7 +16,6 @@ pub(crate) mod index_limits;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use walrus_common::injected_bugs;
@@ -32,7 +31,7 @@ use walrus_common::types::{Durability, Epoch, SegmentUid};
 
 use self::file::FencesFile;
 pub(crate) use self::file::{StoredFences, read};
-use self::index_limits::Windows;
+use self::index_limits::{HEADROOM_MIN, Windows};
 use crate::StoreError;
 use crate::disk::stall_detector::StallDetector;
 use crate::format::FenceEntry;
@@ -61,8 +60,6 @@ pub(crate) struct Fences {
     inner: Mutex<FencesFile>,
     /// Locked after `inner` and before `entries`, and never during I/O.
     windows: Arc<Mutex<Windows>>,
-    /// New replicas get an index limit.
-    has_limits: AtomicBool,
 }
 
 impl Fences {
@@ -85,7 +82,6 @@ impl Fences {
             crashes,
             entries: Arc::clone(&inner.entries),
             windows: Arc::clone(&inner.windows),
-            has_limits: AtomicBool::new(false),
             inner: Mutex::new(inner),
         })
     }
@@ -216,7 +212,7 @@ impl Fences {
             let kind = kind[&entry.uid];
             // Only a new entry can get a limit, because it is unknown how much an older replica has acknowledged.
             if self.get(entry.uid).is_none() {
-                entry.index_limit = self.first_limit();
+                entry.index_limit = Some(HEADROOM_MIN);
             }
             // `Fresh` keeps a clean marker that was written in the meantime. The first append removes it.
             let complete = self.is_complete(entry);
@@ -233,7 +229,7 @@ impl Fences {
     pub(crate) fn register_ahead(&self, segments: &[SegmentUid]) -> Result<(), StoreError> {
         self.record(segments.iter().copied(), |entry| {
             if self.get(entry.uid).is_none() {
-                entry.index_limit = self.inherited_limit(entry.uid);
+                entry.index_limit = Some(self.inherited_limit(entry.uid));
             }
         })
     }

@@ -5,15 +5,14 @@ use std::fs::{self, File};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::types::{PartitionId, SegmentUid};
 
 use super::blank_header_page;
+use crate::Shared;
 use crate::write::spare::HALF_BYTES_MIN;
-use crate::{Shared, Store};
 
 /// Retention sometimes deletes two segments of a partition between two of its rollovers.
 const FILES_PER_PARTITION: usize = 2;
@@ -23,7 +22,6 @@ const SPACE_SHARE: u64 = 4;
 /// The files that wait to be reused.
 #[derive(Debug, Default)]
 pub(crate) struct Expired {
-    is_enabled: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -40,14 +38,6 @@ struct ExpiredFile {
     path: PathBuf,
     bytes: u64,
     since: Instant,
-}
-
-impl Store {
-    /// Lets busy page-cache segments overwrite the files of deleted ones. Call it only once no earlier release can open
-    /// the directory, because it would not know where the records of such a file end.
-    pub fn enable_file_reuse(&self) {
-        self.running.shared.expired.is_enabled.store(true, Ordering::Relaxed);
-    }
 }
 
 impl Expired {
@@ -75,9 +65,6 @@ impl Expired {
     /// Makes an expired file the spare file of segment `uid`, if there is one that can be overwritten. Returns it and
     /// its length, which is at most `bytes_max`. Blocks.
     pub(crate) fn take(&self, shared: &Shared, uid: SegmentUid, bytes_max: u64) -> Option<(File, u64)> {
-        if !self.is_enabled.load(Ordering::Relaxed) {
-            return None;
-        }
         let mut state = self.state.lock();
         state.busy.insert(uid.partition_id, Instant::now());
         let expired = state.files.pop_front()?;
