@@ -128,16 +128,16 @@ class Cell:
             self.remedy = "rejoin"
             shutil.rmtree(self.victim.data / "metadata" if "metadata" in self.kind.name else self.victim.data)
 
-        def remove_mark() -> None:
-            self.remedy = "remove mark"
+        def remove_stamp() -> None:
+            self.remedy = "remove stamp"
             record = json.loads((file := self.victim.data / "store.json").read_text())
-            file.write_text(json.dumps({name: value for name, value in record.items() if name != "mark"}))
+            file.write_text(json.dumps({name: value for name, value in record.items() if name != "stamp"}))
 
         if self.how == "unreadable":
             return [self.put_back]
         if len(self.cluster.nodes()) > 1:
             return [rejoin]
-        return [remove_mark if "remove `mark`" in self.victim.log.read_text() and "metadata" not in self.kind.name
+        return [remove_stamp if "remove `stamp`" in self.victim.log.read_text() and "metadata" not in self.kind.name
                 and self.kind.name != "store.json" else self.put_back]
 
     def until(self, what: str, is_done) -> None:

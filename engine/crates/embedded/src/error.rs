@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use walrus_store::StoreError;
+use walrus_store::format::STORE_VERSION;
 
 /// An error from a [`Log`](crate::Log) or one of its topics.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +27,18 @@ pub enum Error {
     BrokerDirectory {
         /// The directory.
         dir: PathBuf,
+    },
+    /// The directory has the format of an earlier or a later release. Nothing in it was changed.
+    #[error(
+        "{path} has store format {found}, but this library reads only format {STORE_VERSION}. No file was changed. \
+         Read the records with the release that wrote them, and append them to a log in a new directory; see \
+         docs/operating.md#upgrades"
+    )]
+    UnsupportedFormat {
+        /// The file that records the format.
+        path: PathBuf,
+        /// The directory's format.
+        found: u32,
     },
     /// A file is missing, is older than the others, or belongs to another log.
     #[error("{path} is missing or does not match the log's other files; restore the entire directory from one backup")]
@@ -79,6 +92,9 @@ impl Error {
             StoreError::DiskFull => Error::DiskFull,
             StoreError::TooLarge { bytes, .. } => Error::TooLarge { bytes },
             StoreError::IdentityLost { path, .. } | StoreError::StampMismatch { path } => Error::Mismatch { path },
+            StoreError::OlderFormat { path, found } | StoreError::NewerFormat { path, found } => {
+                Error::UnsupportedFormat { path, found }
+            }
             other => Error::Storage(other.into()),
         }
     }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use walrus_common::types::SegmentUid;
 
+use crate::format::STORE_VERSION;
+
 /// An error from the store. It is `Clone` because one failed write is reported to many waiters.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
@@ -60,7 +62,7 @@ pub enum StoreError {
         /// Process id found in the lock file, 0 if unknown.
         pid: u32,
     },
-    /// The directory has data, but its `store.json` is missing or empty.
+    /// The directory has data, but its `store.json` is missing, empty or corrupt.
     #[error(
         "{path} {found}, so the data directory cannot be identified. Restore the file. In a cluster, you can instead \
          move the data directory away and start with --join to copy the records from the other nodes"
@@ -76,23 +78,37 @@ pub enum StoreError {
         "{path} does not match store.json: one of them is missing, restored from a backup, or from another node. \
          Acknowledged records may be lost. Restore the matching file. In a cluster, you can instead move the data \
          directory away and start with --join to copy the records from the other nodes. On a single node, remove \
-         `mark` from store.json to accept the possible loss and continue"
+         `stamp` from store.json to accept the possible loss and continue"
     )]
     StampMismatch {
         /// The file or directory that does not match.
         path: PathBuf,
     },
-    /// The directory has an unsupported format version.
+    /// The directory was written by Walrus 0.5.0 or earlier. Nothing in it was changed.
     #[error(
-        "{path} has store format {found}, this program reads format {wanted}; use the matching version or another --data-dir"
+        "{path} has store format {found}, of Walrus 0.5.0 or earlier, but this release reads only format \
+         {STORE_VERSION}. No file was changed. Run the old release on this directory, and copy the topics to a new \
+         cluster with `walrus-cli mirror`, or with `walrus-cli topic backup` and `topic restore`; see \
+         docs/operating.md#upgrades"
     )]
-    Version {
-        /// The data directory.
+    OlderFormat {
+        /// Path of `store.json`.
         path: PathBuf,
-        /// Format version found.
+        /// The directory's version.
         found: u32,
-        /// Format version that this program reads.
-        wanted: u32,
+    },
+    /// The directory was written by a later release. Nothing in it was changed.
+    #[error(
+        "{path} has store format {found}, of a later release, but this release reads only format {STORE_VERSION}. No \
+         file was changed. Run the later release on this directory. To go back, copy the topics from there to a new \
+         cluster with `walrus-cli mirror`, or with `walrus-cli topic backup` and `topic restore`; see \
+         docs/operating.md#upgrades"
+    )]
+    NewerFormat {
+        /// Path of `store.json`.
+        path: PathBuf,
+        /// The directory's version.
+        found: u32,
     },
     /// Any other I/O error.
     #[error("{what}: {error}")]

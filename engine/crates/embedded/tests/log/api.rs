@@ -1,7 +1,8 @@
 //! Appends, reads, retention and errors, without crashes.
 
 use std::fs;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use walrus_embedded::{Durability, Error, Log, Options};
 
@@ -159,6 +160,32 @@ fn a_broker_directory_is_rejected_unchanged() {
     let before = fs::read_dir(dir.path()).unwrap().count();
     assert!(matches!(Log::open(dir.path(), small()), Err(Error::BrokerDirectory { .. })));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), before);
+}
+
+/// Returns the modification time and the contents of `path` and of everything below it.
+fn tree(path: &Path) -> Vec<(PathBuf, SystemTime, Option<Vec<u8>>)> {
+    let modified = fs::metadata(path).unwrap().modified().unwrap();
+    let mut entries = vec![(path.to_owned(), modified, fs::read(path).ok())];
+    for child in fs::read_dir(path).into_iter().flatten() {
+        entries.extend(tree(&child.unwrap().path()));
+    }
+    entries
+}
+
+#[test]
+fn the_directory_of_another_release_is_rejected_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = Log::open(dir.path(), small()).unwrap();
+    fill(&log.create_topic("t").unwrap(), 3);
+    log.close().unwrap();
+
+    for version in [4, walrus_store::format::STORE_VERSION + 1] {
+        fs::write(dir.path().join("store/store.json"), format!(r#"{{"format_version": {version}}}"#)).unwrap();
+        let before = tree(dir.path());
+        let error = Log::open(dir.path(), small()).unwrap_err();
+        assert!(matches!(error, Error::UnsupportedFormat { found, .. } if found == version), "{error}");
+        assert!(tree(dir.path()) == before, "format {version} was changed");
+    }
 }
 
 #[test]

@@ -21,7 +21,7 @@ pub struct FenceEntry {
     /// The replica has had at least this many records, so a shorter file is damaged. Equals the clean marker if there is
     /// one, and shares its place in the entry.
     pub length_min: u64,
-    /// The replica has never stored a record at or past this index. Needs feature level 3, and is never 0.
+    /// The replica has never stored a record at or past this index. It is never 0.
     pub index_limit: Option<u64>,
     /// A tombstone: the segment is sealed or deleted, and its earlier entries are void.
     pub forgotten: bool,

@@ -15,8 +15,7 @@
 //! ```
 //!
 //! **File header** (56 bytes at 0), **flushed mark** (32 bytes at 512) and **reuse mark** (16 bytes at 1024). The marks
-//! are rewritten in place, so each has a sector of its own. Only a [reused](crate::write::reuse) file has a reuse mark,
-//! which needs feature level 3.
+//! are rewritten in place, so each has a sector of its own. Only a [reused](crate::write::reuse) file has a reuse mark.
 //!
 //! ```text
 //! 0      4         8      12          20       28      36      44               48         56
@@ -48,7 +47,7 @@
 //! ```
 //! The footer's CRC covers the index and then the rest of the footer.
 //!
-//! **Summary** (see [`crate::Summary`]). Its size is 0 in files of earlier versions.
+//! **Summary** (see [`crate::Summary`]).
 //!
 //! ```text
 //! │ u64 end │ u64 pruned below │ u32 blocks │ time blocks │ u32 batches │ producer batches │
@@ -62,7 +61,7 @@
 //! open transaction:  │ i64 producer id │ i16 epoch │ u64 first index │
 //! ended transaction: │ i64 producer id │ i16 epoch │ u64 first index │ u64 marker index │ u8 1 = commit │
 //! ```
-//! The **holes** follow if some offsets have no record. Releases before feature level 4 ignore them.
+//! The **holes** follow if some offsets have no record.
 //!
 //! ```text
 //! │ u32 count │ ranges │      range: │ u64 first index │ u64 next index │ u64 records │
@@ -77,7 +76,7 @@
 //! ```
 //!
 //! The **writeback journal** (`writeback-0` and `writeback-1`, see [`crate::flush::writeback_journal`]) has the same
-//! rounds, and needs feature level 3. A part with position 0 holds a file header instead of a batch.
+//! rounds. A part with position 0 holds a file header instead of a batch.
 //!
 //! **Open segments** (`open-segments`, see [`crate::recovery::open_segments`]). Sizes are in bytes.
 //!
@@ -107,15 +106,8 @@ pub use self::fence::FenceEntry;
 pub use self::journal::{PartHeader, RoundHeader};
 pub use self::segment::{BatchHeader, FileHeader, FlushedMark, Footer, ReuseMark};
 
-/// Newest data directory version that can be opened.
-pub const STORE_VERSION: u32 = STORE_VERSION_LEVEL_3;
-/// The version of a data directory that may have reused files or a writeback journal.
-pub const STORE_VERSION_LEVEL_3: u32 = 5;
-/// The data directory version that covers all formats of feature level 1, and that a new directory starts with. A later
-/// format gets a higher version, which its writer sets with [`crate::Store::raise_version`].
-pub const STORE_VERSION_LEVEL_1: u32 = 4;
-/// Oldest data directory version that can be opened.
-pub const STORE_VERSION_MIN: u32 = 2;
+/// The version of a data directory, which `store.json` records. A directory with any other version is refused.
+pub const STORE_VERSION: u32 = 6;
 /// Version of all structures except batches that hold Kafka records.
 const FORMAT_VERSION: u32 = 2;
 /// Version of a batch that holds Kafka record batches ([`RecordFormat::Kafka`]).

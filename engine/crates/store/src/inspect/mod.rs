@@ -20,7 +20,7 @@ use crate::StoreError;
 use crate::disk::segment_files;
 use crate::flush::writeback_journal;
 use crate::format::{FenceEntry, RoundHeader};
-use crate::recovery::data_dir::{Identity, lock_unchanged};
+use crate::recovery::data_dir::{Identity, check_identity, lock_unchanged};
 use crate::recovery::{consistency, salvage};
 use crate::replica::fences;
 use crate::write::{journal, rounds};
@@ -79,8 +79,16 @@ impl StoppedStore {
     }
 
     /// Locks the directory and reads its journal. Without `is_exclusive`, other readers may open it too. Fails with
-    /// [`StoreError::InUse`] if a broker runs on it, but not because of damage.
+    /// [`StoreError::InUse`] if a broker runs on it, and if it belongs to another release. The only damage that makes
+    /// it fail is that of `store.json`, with `is_exclusive`.
     pub fn open(dir: &Path, is_exclusive: bool) -> Result<Self, StoreError> {
+        match check_identity(dir) {
+            Err(error @ (StoreError::OlderFormat { .. } | StoreError::NewerFormat { .. })) => return Err(error),
+            // The directory may be that of another release, and an exclusive lock may create a file.
+            Err(error) if is_exclusive => return Err(error),
+            _ => {}
+        }
+
         let lock = lock_unchanged(dir, is_exclusive)?;
         let shared_lock = lock.try_clone().map_err(|error| StoreError::io("locking the data directory", error))?;
         let identity = Identity::load(dir, &RealDisk, shared_lock);

@@ -1,8 +1,8 @@
 //! Detects files in a data directory that do not belong together. Every startup writes a new random *directory stamp*
-//! to each of them; `store.json` calls it `mark`.
+//! to each of them.
 //!
 //! ```text
-//! start:  store.json {mark: B, earlier_mark: A} ─▶ all other parts get B ─▶ store.json {mark: B}
+//! start:  store.json {stamp: B, previous_stamp: A} ─▶ all other parts get B ─▶ store.json {stamp: B}
 //! ```
 //! A file that is missing, restored from a backup or taken from another node therefore has the wrong stamp or none. An
 //! interrupted startup leaves both stamps valid, and the next startup continues with the same two.
@@ -15,38 +15,15 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
-use serde::{Deserialize, Serialize};
 use walrus_common::platform::atomic_file::sync_parent;
 use walrus_common::platform::disk::Disk;
 
 use super::data_dir::Identity;
 use crate::StoreError;
-use crate::disk::segment_files;
 use crate::write::journal;
 
 const SEGMENTS_STAMP: &str = "segments/.stamp";
-
-/// Creation times of the directories, in nanoseconds since the Unix epoch. Releases up to 0.2.0 record them instead of
-/// stamping the segment directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CreationTimes {
-    data: u64,
-    segments: u64,
-}
-
-impl CreationTimes {
-    /// Returns `None` if a directory is missing or the file system does not report creation times.
-    fn of(dir: &Path) -> Option<Self> {
-        Some(CreationTimes { data: creation_time(dir)?, segments: creation_time(&dir.join("segments"))? })
-    }
-}
-
-fn creation_time(dir: &Path) -> Option<u64> {
-    let made = fs::metadata(dir).and_then(|metadata| metadata.created()).ok()?;
-    Some(made.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64)
-}
 
 /// Returns the contents of [`SEGMENTS_STAMP`]. They always have the same length.
 pub(super) fn segments_stamp(stamp: u64, is_stopped: bool) -> String {
@@ -71,27 +48,19 @@ pub(super) fn stamp_segments(dir: &Path, stamp: u64, is_stopped: bool) -> bool {
 /// Returns true if the segment directory is the one that the last incarnation left.
 fn are_own_segments(identity: &Identity, dir: &Path) -> Result<bool, StoreError> {
     let stamp = identity.stamp();
-    if stamp.before == 0 {
+    if stamp.before == 0 || !identity.segments_are_stamped() {
         return Ok(true);
     }
-    if identity.segments_are_marked() {
-        let path = dir.join(SEGMENTS_STAMP);
-        let found = match fs::read(&path) {
-            Ok(found) => found,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(StoreError::io(format!("reading {}", path.display()), error)),
-        };
-        let is = |stamp, is_stopped| found == segments_stamp(stamp, is_stopped).as_bytes();
-        let matches = |stamp| is(stamp, true) || (is(stamp, false) && !identity.ended_cleanly());
-        return Ok(matches(stamp.before) || matches(stamp.now));
-    }
-    let Some(known) = identity.creation_times() else { return Ok(true) };
-    // A new creation time alone proves nothing, because copying changes it and so does overlayfs. If the directory is
-    // empty too, its volume is probably not mounted.
-    let segments = dir.join("segments");
-    let is_new = CreationTimes::of(dir).is_some_and(|is| is.data == known.data && is.segments != known.segments);
-    let is_empty = || segment_files::list(&segments).is_ok_and(|files| files.is_empty());
-    Ok(segments.exists() && !(is_new && is_empty()))
+
+    let path = dir.join(SEGMENTS_STAMP);
+    let found = match fs::read(&path) {
+        Ok(found) => found,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(StoreError::io(format!("reading {}", path.display()), error)),
+    };
+    let is = |stamp, is_stopped| found == segments_stamp(stamp, is_stopped).as_bytes();
+    let matches = |stamp| is(stamp, true) || (is(stamp, false) && !identity.ended_cleanly());
+    Ok(matches(stamp.before) || matches(stamp.now))
 }
 
 /// Fails if a file is not the one that the last incarnation left. `fences` is the stamp found in the `fences` file.
@@ -111,8 +80,6 @@ pub(crate) fn check(identity: &Identity, dir: &Path, fences: Option<u64>, disk: 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
     use crate::{Store, StoreConfig};
 
@@ -154,24 +121,19 @@ mod tests {
     }
 
     #[test]
-    fn unstamped_segments_with_a_new_creation_time_are_rejected_only_if_there_are_none() {
+    fn a_crash_before_the_first_record_is_installed_leaves_a_directory_that_starts() {
         let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("segments")).unwrap();
+        fs::write(dir.path().join("LOCK"), "1").unwrap();
+        fs::write(dir.path().join("store.spare"), "{\"format_ver").unwrap();
         assert!(starts(dir.path()));
-        let Some(times) = CreationTimes::of(dir.path()) else { return println!("SKIPPED: needs creation times") };
-        let starts_with = |births: CreationTimes| {
-            let path = dir.path().join("store.json");
-            let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-            record["segments_are_marked"] = false.into();
-            record["births"] = serde_json::to_value(births).unwrap();
-            fs::write(path, record.to_string()).unwrap();
-            starts(dir.path())
-        };
-        assert!(starts_with(times));
-        assert!(starts_with(CreationTimes { data: 1, segments: 1 }), "the whole directory was copied");
-        assert!(!starts_with(CreationTimes { segments: 1, ..times }));
-        fs::write(dir.path().join("segments/0000000000000001-0000000001.seg"), "").unwrap();
-        assert!(starts_with(CreationTimes { segments: 1, ..times }));
-        fs::remove_dir_all(dir.path().join("segments")).unwrap();
-        assert!(!starts_with(times));
+    }
+
+    #[test]
+    fn a_crash_later_in_the_first_startup_leaves_a_directory_that_starts() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = std::sync::Arc::new(walrus_common::platform::disk::RealDisk);
+        drop(Store::begin(StoreConfig::new(dir.path()), disk).unwrap());
+        assert!(starts(dir.path()));
     }
 }

@@ -1,5 +1,12 @@
 //! The `LOCK` and `store.json` files, which identify a data directory and record how its last incarnation ended.
+//!
+//! **Invariant: a directory is not changed, not even by locking it, unless it is unused or has an intact `store.json` of
+//! this release's version.** The release that wrote it can therefore still open it.
+//!
+//! `store.json` is written before every other file that counts as [used](is_used), so a crash during the first startup
+//! leaves a directory that is either unused or identified.
 
+use std::cmp::Ordering;
 use std::fmt::Write as _;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -7,15 +14,14 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use walrus_common::level::is_default;
 use walrus_common::platform::atomic_file;
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::random::random_u64;
 use walrus_common::types::{DirectoryStamp, Member};
 
-use super::consistency::{self, CreationTimes};
+use super::consistency;
 use crate::StoreError;
-use crate::format::{STORE_VERSION, STORE_VERSION_LEVEL_1, STORE_VERSION_MIN};
+use crate::format::STORE_VERSION;
 
 /// Size of the lock file: a process id padded with spaces.
 const PID_BYTES: usize = 20;
@@ -31,37 +37,26 @@ pub(super) struct Record {
     /// The kernel's boot id when the last incarnation started.
     boot_id: String,
     /// Distinguishes mounts of the segments' file system within one boot.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     mount_id: Option<u64>,
     /// Random id of the last incarnation's journal, as 16 hex digits.
     journal_id: String,
     /// All data written since the machine booted, by any incarnation, has been fsynced.
     clean: bool,
     /// Number of times the page cache was lost while it may have held unsynced data.
-    #[serde(default)]
     crashes: u64,
     /// Part of the last journal was unreadable, and the affected replicas may not be marked suspect yet.
-    #[serde(default)]
     journal_is_torn: bool,
-    /// The directory stamp; see [`crate::recovery::consistency`]. 0 disables the consistency check.
+    /// The directory stamp; see [`crate::recovery::consistency`]. An operator removes it to skip the consistency check.
     #[serde(default)]
-    mark: u64,
+    stamp: u64,
     /// The previous stamp, which some files may still have until startup completes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    earlier_mark: Option<u64>,
+    previous_stamp: Option<u64>,
     /// The journal file exists and starts with `journal_id`.
-    #[serde(default)]
     journal_is_marked: bool,
-    /// The segment directory has the stamp. A release that does not stamp it drops this field.
-    #[serde(default, skip_serializing_if = "is_default")]
-    segments_are_marked: bool,
+    /// The segment directory has the stamp.
+    segments_are_stamped: bool,
     /// The node's last cluster membership.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<Member>,
-    /// Identifies a segment directory that has no stamp yet.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "births")]
-    creation_times: Option<CreationTimes>,
 }
 
 impl Record {
@@ -108,6 +103,8 @@ impl Identity {
     /// until [`Identity::begin_incarnation`].
     pub(crate) fn open(dir: &Path, disk: &dyn Disk) -> Result<Self, StoreError> {
         let failed = |error| StoreError::io(format!("opening the data directory {}", dir.display()), error);
+        // Taking the lock writes a file, so check first. `load` reads the record again, under the lock.
+        check_identity(dir)?;
         fs::create_dir_all(dir).map_err(failed)?;
         Identity::load(dir, disk, take_lock(dir)?)
     }
@@ -120,23 +117,23 @@ impl Identity {
         // Only segment files hold unsynced data, and they may be on a volume of their own.
         let segments = dir.join("segments");
         let mount_id = disk.mount_id(if segments.exists() { &segments } else { dir });
-        let mut record = match fs::read(&path) {
-            Ok(bytes) if bytes.is_empty() => return Err(StoreError::IdentityLost { path, found: "is empty" }),
-            Ok(bytes) => check(dir, &bytes)?,
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-            Err(_) if is_used(dir) => return Err(StoreError::IdentityLost { path, found: "is missing" }),
-            Err(_) => fresh(&boot_id, mount_id).map_err(failed)?,
+        let mut record = match read_record(dir)? {
+            Some(record) => record,
+            None => fresh(&boot_id, mount_id).map_err(failed)?,
         };
+
         let machine_crashed = !record.clean && !record.has_kept_page_cache(&boot_id, mount_id);
         // Both can hold, because only a reboot proves that the page cache is gone.
         let inherits_unflushed = !record.clean && record.boot_id == boot_id;
-        let needs_journal = !record.clean && record.journal_is_marked && record.mark != 0;
+        let needs_journal = !record.clean && record.journal_is_marked && record.stamp != 0;
+
         // Draw a new stamp, unless an interrupted startup left one. A stamp of 0 (new directory, or removed by an
-        // operator) disables the check even if a rejected startup left an `earlier_mark`.
-        if record.mark == 0 || record.earlier_mark.is_none() {
-            record.earlier_mark = Some(record.mark);
-            record.mark = random_u64().map_err(failed)?.max(1);
+        // operator) disables the check even if a rejected startup left a `previous_stamp`.
+        if record.stamp == 0 || record.previous_stamp.is_none() {
+            record.previous_stamp = Some(record.stamp);
+            record.stamp = random_u64().map_err(failed)?.max(1);
         }
+
         let record = Mutex::new(record);
         let dir = dir.to_owned();
         Ok(Identity {
@@ -175,17 +172,12 @@ impl Identity {
     /// Returns the current and the previous directory stamp.
     pub(crate) fn stamp(&self) -> DirectoryStamp {
         let record = self.record.lock();
-        DirectoryStamp { now: record.mark, before: record.earlier_mark.unwrap_or(record.mark) }
+        DirectoryStamp { now: record.stamp, before: record.previous_stamp.unwrap_or(record.stamp) }
     }
 
     /// Returns true if the segment directory must have the stamp.
-    pub(crate) fn segments_are_marked(&self) -> bool {
-        self.record.lock().segments_are_marked
-    }
-
-    /// Returns the creation times that an earlier release has recorded.
-    pub(crate) fn creation_times(&self) -> Option<CreationTimes> {
-        self.record.lock().creation_times
+    pub(crate) fn segments_are_stamped(&self) -> bool {
+        self.record.lock().segments_are_stamped
     }
 
     /// Returns the node's last cluster membership.
@@ -241,12 +233,11 @@ impl Identity {
     /// Stamps the segment directory, and records that every file now has this incarnation's stamp.
     pub(crate) fn finish_stamping(&self, journal_is_marked: bool, member: Option<Member>) {
         let changed = self.change(|record| {
-            record.earlier_mark = None;
+            record.previous_stamp = None;
             record.journal_is_torn = false;
             record.journal_is_marked = journal_is_marked;
             record.member = member.or(record.member.take());
-            record.segments_are_marked = consistency::stamp_segments(&self.dir, record.mark, false);
-            record.creation_times = None;
+            record.segments_are_stamped = consistency::stamp_segments(&self.dir, record.stamp, false);
         });
         // On failure, the next startup merely accepts the previous stamp as well.
         if let Err(error) = changed {
@@ -254,23 +245,10 @@ impl Identity {
         }
     }
 
-    /// Durably raises the directory's version, unless it is at least `version` already.
-    pub(crate) fn raise_version(&self, version: u32) -> Result<(), StoreError> {
-        assert!(version <= STORE_VERSION, "this release could not open version {version} again");
-        let mut record = self.record.lock();
-        if record.format_version < version {
-            // Change the copy in memory last, or a retry after a failure would skip the write.
-            let raised = Record { format_version: version, ..record.clone() };
-            self.write(&raised).map_err(|error| StoreError::io(format!("writing {}", self.path.display()), error))?;
-            *record = raised;
-        }
-        Ok(())
-    }
-
     /// Records that all data has been fsynced.
     pub(crate) fn record_clean_shutdown(&self) {
         let changed = self.change(|record| {
-            record.segments_are_marked &= consistency::stamp_segments(&self.dir, record.mark, true);
+            record.segments_are_stamped &= consistency::stamp_segments(&self.dir, record.stamp, true);
             record.clean = true;
         });
         // On failure, the next startup treats the shutdown as a crash.
@@ -339,39 +317,55 @@ pub(crate) fn lock_unchanged(dir: &Path, is_exclusive: bool) -> Result<File, Sto
     }
 }
 
-/// Returns the format version of a data directory without locking or changing it, or `None` if it cannot be read.
-pub fn stored_version(dir: &Path) -> Option<u32> {
-    Some(check(dir, &fs::read(dir.join("store.json")).ok()?).ok()?.format_version)
+/// Fails if the directory belongs to another release, or has data but no intact `store.json`. Changes nothing.
+pub(crate) fn check_identity(dir: &Path) -> Result<(), StoreError> {
+    read_record(dir).map(drop)
 }
 
-fn check(dir: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
+/// Returns the contents of `store.json`, or `None` if the directory is unused.
+fn read_record(dir: &Path) -> Result<Option<Record>, StoreError> {
+    let path = dir.join("store.json");
+    match fs::read(&path) {
+        Ok(bytes) if bytes.is_empty() => Err(StoreError::IdentityLost { path, found: "is empty" }),
+        Ok(bytes) => decode(path, &bytes).map(Some),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(StoreError::io(format!("opening the data directory {}", dir.display()), error))
+        }
+        Err(_) if is_used(dir) => Err(StoreError::IdentityLost { path, found: "is missing" }),
+        Err(_) => Ok(None),
+    }
+}
+
+fn decode(path: PathBuf, bytes: &[u8]) -> Result<Record, StoreError> {
     /// The one field that every version has.
     #[derive(Deserialize)]
     struct Version {
         format_version: u32,
     }
-    /// Releases up to 0.3.0 write none.
     #[derive(Deserialize)]
     struct Checksum {
-        checksum: Option<u32>,
+        checksum: u32,
     }
-    let failed = |error: serde_json::Error| {
-        StoreError::io(format!("reading {}", dir.join("store.json").display()), error.into())
-    };
-    let found = serde_json::from_slice::<Version>(bytes).map_err(failed)?.format_version;
-    if !(STORE_VERSION_MIN..=STORE_VERSION).contains(&found) {
-        return Err(StoreError::Version { path: dir.to_path_buf(), found, wanted: STORE_VERSION });
+    let failed = |error: serde_json::Error| StoreError::io(format!("reading {}", path.display()), error.into());
+
+    let Version { format_version: found } = serde_json::from_slice(bytes).map_err(failed)?;
+    match found.cmp(&STORE_VERSION) {
+        Ordering::Less => return Err(StoreError::OlderFormat { path, found }),
+        Ordering::Greater => return Err(StoreError::NewerFormat { path, found }),
+        Ordering::Equal => {}
     }
+
     let record: Record = serde_json::from_slice(bytes).map_err(failed)?;
-    if serde_json::from_slice::<Checksum>(bytes).map_err(failed)?.checksum.is_some_and(|it| it != record.checksum()) {
-        return Err(StoreError::IdentityLost { path: dir.join("store.json"), found: "is corrupt" });
+    let Checksum { checksum } = serde_json::from_slice(bytes).map_err(failed)?;
+    if checksum != record.checksum() {
+        return Err(StoreError::IdentityLost { path, found: "is corrupt" });
     }
     Ok(record)
 }
 
 fn fresh(boot_id: &str, mount_id: Option<u64>) -> io::Result<Record> {
     Ok(Record {
-        format_version: STORE_VERSION_LEVEL_1,
+        format_version: STORE_VERSION,
         disk_id: random_hex(16)?,
         boot_id: boot_id.to_owned(),
         mount_id,
@@ -379,12 +373,11 @@ fn fresh(boot_id: &str, mount_id: Option<u64>) -> io::Result<Record> {
         clean: true,
         crashes: 0,
         journal_is_torn: false,
-        mark: 0,
-        earlier_mark: None,
+        stamp: 0,
+        previous_stamp: None,
         journal_is_marked: false,
-        segments_are_marked: false,
+        segments_are_stamped: false,
         member: None,
-        creation_times: None,
     })
 }
 

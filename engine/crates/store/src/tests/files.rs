@@ -125,21 +125,3 @@ fn only_a_large_segment_overruns_its_limit_and_by_at_most_half() {
     assert!(matches!(large.try_append(&[b"a", b"b"], SplitPolicy::AllOrNone), Err(StoreError::Closed)));
     assert!(!large.is_open() && large.next_index() == 47);
 }
-
-/// Otherwise the previous release could not open the directory after a rolling upgrade was abandoned.
-#[test]
-fn the_directory_version_rises_only_on_request() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("store.json");
-    let open = || Store::open(StoreConfig::new(dir.path())).unwrap();
-    let text = || std::fs::read_to_string(&path).unwrap();
-    let line = |version: u32| format!("\"format_version\": {version}");
-    drop(open());
-    std::fs::write(&path, text().replace(&line(4), &line(3))).unwrap();
-    let store = open();
-    assert!(text().contains(&line(3)));
-    for version in [4, 3] {
-        store.raise_version(version).unwrap();
-        assert!(text().contains(&line(4)));
-    }
-}

@@ -202,7 +202,7 @@ on_every_backend!(
     the_journal_restores_what_the_segment_file_lost,
     a_sealed_segment_reads_with_and_without_its_footer,
     removed_segments_are_gone,
-    a_second_process_and_an_unsupported_version_are_rejected,
+    a_second_process_is_rejected_until_the_first_has_stopped,
     many_partitions_share_a_small_pool,
     #[ignore = "slow"]
     inline_writes_do_not_grow_the_queue,

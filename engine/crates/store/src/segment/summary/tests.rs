@@ -225,7 +225,7 @@ proptest! {
 }
 
 #[test]
-fn a_summary_without_transactions_has_the_encoding_of_level_1() {
+fn a_summary_without_transactions_omits_their_sections() {
     let mut summarizer = Summarizer::new(&Budget::new(0));
     summarizer.add([&stored(&[5])[..]]);
     assert_eq!(summarizer.summary(1).encode().len(), 16 + (4 + 16) + (4 + 26));
