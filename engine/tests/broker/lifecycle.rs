@@ -16,8 +16,8 @@ use crate::support::{TestBroker, config};
 fn register_is_idempotent_and_rejects_conflicting_settings() {
     let broker = TestBroker::start();
     let mut client = broker.client();
-    assert_eq!(client.call("REGISTER t segment_entries=10 tier=synced"), "OK");
-    assert_eq!(client.call("REGISTER t segment_entries=10 tier=synced"), "OK");
+    assert_eq!(client.call("REGISTER t segment_entries=10 durability=synced"), "OK");
+    assert_eq!(client.call("REGISTER t segment_entries=10 durability=synced"), "OK");
     assert_eq!(client.call("REGISTER t"), "OK", "omitted settings do not conflict");
     assert!(client.call("REGISTER t segment_entries=11").starts_with("ERR TopicExists "));
     assert!(client.call("REGISTER t retention_ms=5").starts_with("ERR TopicExists "));

@@ -28,8 +28,7 @@ impl TopicSettings {
             "partitions" => fill(&mut self.partitions, "partitions", positive(value)),
             "rotate" => fill(&mut self.rotation, "rotate", Rotation::from_str(value)),
             "replicas" => fill(&mut self.replicas, "replicas", positive(value)),
-            // The client library and the CLI of 0.2.0 still send the old name.
-            "durability" | "tier" => fill(&mut self.durability, "durability", Durability::from_str(value)),
+            "durability" => fill(&mut self.durability, "durability", Durability::from_str(value)),
             "acks" => fill(&mut self.acks, "acks", AckPolicy::from_str(value)),
             "segment_entries" => fill(&mut self.segment_entries, "segment_entries", positive(value)),
             "segment_bytes" => fill(&mut self.segment_bytes, "segment_bytes", positive(value)),

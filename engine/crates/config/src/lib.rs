@@ -224,7 +224,7 @@ pub struct Config {
     #[arg(long = "topic-default", value_name = "NAME=VALUE", help_heading = TOPICS)]
     pub topic_defaults: Vec<TopicDefault>,
     /// Default durability of new topics: `page-cache` acknowledges writes before fsync, `synced` after it.
-    #[arg(long, alias = "default-tier", value_name = "LEVEL", help_heading = TOPICS)]
+    #[arg(long, value_name = "LEVEL", help_heading = TOPICS)]
     #[arg(default_value_t = Config::default().default_durability)]
     pub default_durability: Durability,
     /// Default maximum number of records per segment for new topics.

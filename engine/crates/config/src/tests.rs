@@ -12,7 +12,6 @@ fn defaults_are_valid_and_the_same_on_the_command_line() {
 fn an_alias_has_the_same_effect_as_its_flag() {
     let parse = |arguments: &[&str]| format!("{:?}", Config::try_parse_from(arguments).expect("is accepted"));
     for (flag, alias, value) in [
-        ("--default-durability", "--default-tier", "synced"),
         ("--raft-host", "--peer-host", "node1"),
         ("--raft-port", "--peer-port", "7"),
         ("--monitor-check-ms", "--retention-check-ms", "7"),
@@ -20,12 +19,6 @@ fn an_alias_has_the_same_effect_as_its_flag() {
         assert_eq!(parse(&["walrus", alias, value]), parse(&["walrus", flag, value]), "{alias}");
         assert_ne!(parse(&["walrus", alias, value]), parse(&["walrus"]), "{alias}");
     }
-}
-
-#[test]
-fn the_help_hides_old_flag_names() {
-    let help = command().render_long_help().to_string();
-    assert!(!help.contains("default-tier"));
 }
 
 #[test]

@@ -71,12 +71,21 @@ fn every_setting_is_a_variable_and_a_key() {
 }
 
 #[test]
-fn older_names_keep_working() {
+fn aliases_and_the_variables_of_the_original_walrus_work() {
     let variables = "RUST_LOG=debug WALRUS_DISABLE_IO_URING=1 WALRUS_MAX_SEGMENT_ENTRIES=7 WALRUS_PEER_PORT=8";
     let old = config("", variables, "retention-check-ms = '9s'");
     assert_eq!((old.log_filter.as_str(), old.disable_io_uring, old.segment_entries), ("debug", true, 7));
     assert_eq!((old.raft_port, old.monitor_check_ms), (8, 9000));
     assert_eq!(config("", "RUST_LOG=debug WALRUS_LOG=error", "").log_filter, "error");
+}
+
+#[test]
+fn the_former_name_of_the_default_durability_is_an_error_in_every_source() {
+    assert!(walrus_config::command().try_get_matches_from(["walrus", "--default-tier=synced"]).is_err());
+    for (variables, file) in [("WALRUS_DEFAULT_TIER=synced", ""), ("", "default-tier = 'synced'")] {
+        let error = load("", variables, file).expect_err("is not a setting");
+        assert!(error.to_lowercase().replace('_', "-").contains("default-tier"), "{error}");
+    }
 }
 
 #[test]

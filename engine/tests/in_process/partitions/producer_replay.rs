@@ -139,7 +139,7 @@ fn a_producer_cannot_start_with_a_batch_sent_after_a_rejected_one() {
 fn producer_state_is_loaded_without_reading_records() {
     let dir = tempdir().expect("a directory");
     let node = Running::start(1, dir.path(), &[]);
-    node.client().call_raw(b"REGISTER t tier=page-cache").expect("registered");
+    node.client().call_raw(b"REGISTER t durability=page-cache").expect("registered");
     let partition = node.log().partitions().get("t").expect("it is there");
     let first = partition.chain().last().segment.clone().expect("it is open");
     let last = RECORDS as i32 - 1;

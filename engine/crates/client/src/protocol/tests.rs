@@ -258,6 +258,7 @@ fn bad_requests_say_what_is_wrong() {
     assert!(text(b"REGISTER t color=red").starts_with("there is no setting `color`"));
     assert_eq!(text(b"REGISTER t durability=fast"), "durability: expected `page-cache` or `synced`, not `fast`");
     assert_eq!(text(b"REGISTER t replicas=0"), "replicas: `0` is not a whole number above 0");
+    assert!(text(b"REGISTER t tier=synced").contains("`tier`"));
     assert_eq!(text(b"REGISTER t replicas=1 replicas=1"), "`replicas` is set twice");
     assert_eq!(text(b"APPEND t\n\x05\0\0\0abc"), "APPEND: record 0 of the list is cut short");
     assert_eq!(text(b"APPEND t\n"), "APPEND: the list holds no record");

@@ -257,21 +257,3 @@ fn bad_frame(error: &FrameError) -> BrokerError {
     };
     BrokerError::new(code, error.to_string())
 }
-
-#[cfg(test)]
-mod tests {
-    use walrus_common::types::{Durability, TopicSettings};
-
-    use super::*;
-
-    #[test]
-    fn register_accepts_durability_under_its_old_name_tier() {
-        let settings = TopicSettings { durability: Some(Durability::Synced), ..TopicSettings::default() };
-        for body in ["REGISTER t durability=synced", "REGISTER t tier=synced"] {
-            let request = Request::parse(body.as_bytes()).expect("is valid");
-            assert_eq!(request, Request::Register { topic: "t", settings }, "{body}");
-            assert_eq!(request.to_string(), "REGISTER t durability=synced");
-        }
-        assert!(Request::parse(b"REGISTER t tier=synced durability=synced").is_err(), "one setting, given twice");
-    }
-}

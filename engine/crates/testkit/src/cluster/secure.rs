@@ -93,7 +93,7 @@ impl Node {
             ],
             None => &["--client-host", &self.host, "--client-port", address.rsplit_once(':').expect("a port").1],
         };
-        // Only the addresses in a namespace are beyond loopback. Older releases lack the flag.
+        // Only the addresses in a namespace are beyond loopback.
         let insecure = (self.namespace.is_some() && self.security_dir.is_none()).then_some(&"--insecure");
         flags.iter().chain(insecure).map(|flag| (*flag).to_owned()).collect()
     }
