@@ -320,7 +320,7 @@ fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
 
 fn partitions(out: &mut Scrape, broker: &BrokerMetrics, cluster: &Scraped) {
     let ClusterReport { stale, nodes, partitions, .. } = &cluster.report;
-    let ImpairedPartitions { unavailable, under_replicated, .. } = partitions.clone().unwrap_or_default();
+    let ImpairedPartitions { unavailable, under_replicated, .. } = partitions;
     let down = nodes.iter().filter(|member| !stale && member.contact == Contact::Down).count() as u64;
     out.gauge("walrus_topics", "Topics in the cluster", broker.topics);
     out.gauge("walrus_partitions", "Partitions in the cluster", broker.partitions);

@@ -111,7 +111,7 @@ impl Status {
                 }
             });
             let nodes = nodes.collect();
-            let partitions = Some(self.degraded.impaired(state, states));
+            let partitions = self.degraded.impaired(state, states);
             ClusterReport {
                 node_id: context.config.node_id,
                 stale,

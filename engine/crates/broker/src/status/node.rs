@@ -68,12 +68,10 @@ impl Status {
     pub fn metrics_for<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, NodeMetrics> {
         Box::pin(async move {
             let mut metrics = self.metrics(self.own_consumer_lags(session, Ages::Omitted).await);
-            if let Some(report) = &mut metrics.broker.report {
-                report.redact(
-                    |partition| session.allows(Operation::Describe, topic_of(partition)),
-                    |group| session.allows(Operation::Describe, Resource::Group(group)),
-                );
-            }
+            metrics.broker.report.redact(
+                |partition| session.allows(Operation::Describe, topic_of(partition)),
+                |group| session.allows(Operation::Describe, Resource::Group(group)),
+            );
             metrics
         })
     }
@@ -137,7 +135,7 @@ impl Status {
             fetch_latency: counters.protocols().iter().map(|(_, protocol)| protocol.fetch.snapshot()).sum(),
             balance: balance_metrics(broker),
             tiering: self.tiering_metrics(),
-            report: Some(report),
+            report,
         }
     }
 }
@@ -209,7 +207,7 @@ fn balance_metrics(broker: &Broker) -> BalanceMetrics {
         };
         BalanceMetrics {
             handovers: balance.handovers,
-            balanced_checks: Some(balance.balanced_checks),
+            balanced_checks: balance.balanced_checks,
             delay_ms: broker.context.config.balance_delay_ms,
             moves_disabled: broker.context.config.balance_bytes_per_second == 0,
             moved_bytes: balance.moved_bytes,

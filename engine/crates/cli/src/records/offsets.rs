@@ -137,9 +137,7 @@ pub(super) fn may_commit(cluster: &mut Cluster, group: &str) -> Result<bool, Kaf
         Err(error) if error.code() == Some(ResponseError::GroupAuthorizationFailed) => return Ok(false),
         result => result?,
     };
-    // A node of 0.3.0 does not report the operations on a missing group. The commit itself then decides.
-    let allows_read = |operations: i32| operations == i32::MIN || operations & READ_BIT != 0;
-    Ok(response.groups.iter().all(|group| allows_read(group.authorized_operations)))
+    Ok(response.groups.iter().all(|group| group.authorized_operations & READ_BIT != 0))
 }
 
 fn has_members(group: &str) -> Failure {

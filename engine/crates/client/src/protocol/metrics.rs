@@ -65,23 +65,8 @@ pub struct BrokerMetrics {
     pub fetch_latency: HistogramSnapshot,
     pub balance: BalanceMetrics,
     pub tiering: TieringMetrics,
-    /// What the node's health depends on. `None` in 0.3.0.
-    pub report: Option<NodeReport>,
-}
-
-impl BrokerMetrics {
-    /// Returns the node's report, or the part of it that 0.3.0 has in other fields.
-    pub fn report(&self) -> NodeReport {
-        self.report.clone().unwrap_or_else(|| NodeReport {
-            not_ready: (!self.ready).then(|| "its /readyz gives the reason".to_owned()),
-            disk_write_blocked: self.disk_write_blocked,
-            damaged_coordinators: self.damaged_coordinators,
-            tiering_problem: self.tiering.problem.clone(),
-            expired_certificates: self.expired_certificates.clone(),
-            unreadable_replicas: self.unreadable_replicas,
-            ..NodeReport::default()
-        })
-    }
+    /// What the node's health depends on.
+    pub report: NodeReport,
 }
 
 /// One node's part in tiered storage. The sizes and the age cover the partitions that it leads, and the counters the
@@ -119,8 +104,8 @@ pub struct UserUsage {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct BalanceMetrics {
     pub handovers: u64,
-    /// Number of times that this node, as the Raft leader, found no open segment to move. `None` in older releases.
-    pub balanced_checks: Option<u64>,
+    /// Number of times that this node, as the Raft leader, found no open segment to move.
+    pub balanced_checks: u64,
     /// This node's `--balance-delay-ms`.
     pub delay_ms: u64,
     /// Whether this node's `--balance-bytes-per-second` is 0.

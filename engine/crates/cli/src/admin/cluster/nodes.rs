@@ -77,7 +77,7 @@ pub(super) fn all_metrics(config: &ClientConfig, nodes: &SmallMap<NodeId, Endpoi
 pub(super) fn update(member: &mut Member, endpoint: Option<&Endpoint>, answer: Option<&NodeStatus>) {
     match answer {
         _ if member.contact == Contact::Down => {}
-        Some(answer) => member.contact = Contact::Reported(Box::new(answer.broker.report())),
+        Some(answer) => member.contact = Contact::Reported(Box::new(answer.broker.report.clone())),
         None if endpoint.is_some_and(|endpoint| endpoint.is_down) => member.contact = Contact::Down,
         None => member.is_cut_off = true,
     }

@@ -37,7 +37,7 @@ pub(super) fn run(session: &Session, node_id: Option<NodeId>, all: bool) -> Resu
     });
     let mut rows: Vec<Row> = rows.collect();
     if rows.is_empty() {
-        return Err(Failure::Refused(format!("node {node} does not report its settings; upgrade it")));
+        return Err(Failure::Refused(format!("node {node} does not report its settings; connect to a Walrus cluster")));
     }
     rows.retain(|row| all || !row.is_default);
     if session.output.is_json() {

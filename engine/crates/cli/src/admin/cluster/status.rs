@@ -5,14 +5,14 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 use walrus_client::protocol::ErrorCode;
-use walrus_client::protocol::status::{ClusterReport, Health, ImpairedPartitions, Member, Problem, Severity, problems};
+use walrus_client::protocol::status::{ClusterReport, Health, Member, Problem, Severity, problems};
 use walrus_common::collections::CollectOrdered;
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_raft::node_of;
 
 use super::nodes::{self, NodeStatus};
-use crate::admin::partitions::{Disks, Partitions};
+use crate::admin::partitions::Disks;
 use crate::admin::{count, parse_reply};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
@@ -72,12 +72,6 @@ impl Status {
         };
         let own = nodes::metrics(session.client()?)?;
         let mut report = reply.unwrap_or_else(|| without_majority(&own));
-        // The reply of 0.3.0 lacks these.
-        report.voters = own.raft.membership_config.voter_ids().map(node_of).collect_ordered();
-        report.half_open = own.broker.half_open;
-        if report.partitions.is_none() && !report.stale {
-            report.partitions = Some(impaired(&Partitions::load(session)?));
-        }
         let mut nodes = if report.stale { Vec::new() } else { ask_nodes(session, &mut report.nodes, &own)? };
         let details = problems(&report);
         for node in &mut nodes {
@@ -164,20 +158,16 @@ fn without_majority(own: &NodeStatus) -> ClusterReport {
     let node_id = node_of(own.raft.id);
     let mut member = Member { node_id, ..Member::default() };
     nodes::update(&mut member, None, Some(own));
-    let level = Level(own.broker.feature_level as u32);
-    let slow_nodes = own.broker.slow_nodes.clone();
-    ClusterReport { node_id, stale: true, level, nodes: vec![member], slow_nodes, ..ClusterReport::default() }
-}
-
-fn impaired(partitions: &Partitions) -> ImpairedPartitions {
-    let mut impaired = ImpairedPartitions::default();
-    for (_, _, row) in partitions.iter() {
-        impaired.add(row.condition(), || row.name.clone());
-        if row.has_open_loss() {
-            impaired.lost.add(|| row.name.clone());
-        }
+    ClusterReport {
+        node_id,
+        stale: true,
+        level: Level(own.broker.feature_level as u32),
+        voters: own.raft.membership_config.voter_ids().map(node_of).collect_ordered(),
+        half_open: own.broker.half_open,
+        nodes: vec![member],
+        slow_nodes: own.broker.slow_nodes.clone(),
+        ..ClusterReport::default()
     }
-    impaired
 }
 
 /// Asks each member directly, and adds its answer. Returns the rows of the table, in which no node has a problem.

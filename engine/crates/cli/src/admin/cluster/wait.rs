@@ -143,9 +143,7 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
 
         let status = all.remove(&leader).expect("the leader was found among them");
         let balance = status.broker.balance;
-        let checks = balance.balanced_checks.ok_or_else(|| {
-            Failure::Refused(format!("node {leader} does not report on balancing; upgrade it, or use `balance`"))
-        })?;
+        let checks = balance.balanced_checks;
         let term = status.raft.current_term;
         let (_, before) = *baseline.insert(baseline.filter(|(known, _)| *known == term).unwrap_or((term, checks)));
 

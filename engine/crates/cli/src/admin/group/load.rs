@@ -234,7 +234,7 @@ impl Groups {
         Ok(Groups { cluster, names, loaded, partitions })
     }
 
-    /// Adds the age of each lag. The ages stay unknown if the broker cannot tell them, as that of 0.3.0.
+    /// Adds the age of each lag. The ages stay unknown if the broker cannot tell them.
     pub(super) fn add_ages(&mut self, session: &mut Session) -> Result<(), Failure> {
         let is_behind = self.loaded.iter().any(|group| group.lag > 0);
         let rows: Vec<GroupRow> = match is_behind.then_some(session.client()?).map(Client::all_groups) {

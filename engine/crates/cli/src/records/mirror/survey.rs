@@ -24,7 +24,7 @@ const DIVERGED: &str = ", as when the source has lost records and has given thei
 pub(super) struct Pair {
     topic: Topic,
     stage: Stage,
-    /// The end of each partition at the promotion. Empty before it, and if it has stored none.
+    /// The end of each partition at the promotion. Empty before it.
     promoted_ends: Vec<i64>,
 }
 
@@ -41,9 +41,9 @@ impl Pair {
         self.stage
     }
 
-    /// Returns where a partition ended at the promotion, if that is known. One that was added later was empty.
+    /// Returns where a partition ended at the promotion, if there was one. One that was added later was empty.
     fn promoted_end(&self, partition: i32) -> Option<i64> {
-        (!self.promoted_ends.is_empty()).then(|| self.promoted_ends.get(partition as usize).copied().unwrap_or(0))
+        (self.stage == Stage::Promoted).then(|| self.promoted_ends.get(partition as usize).copied().unwrap_or(0))
     }
 
     /// Returns what the offsets of a partition show by themselves.
@@ -86,7 +86,7 @@ impl Pair {
         // in between would otherwise seem to be missing.
         let readable_end = if self.stage == Stage::Mirror { copy.end } else { copy.last_stable };
         let span = Span::new(self.name(), partition, offsets, copy.log_start..readable_end, depth);
-        (span.with_late_writes(self.stage == Stage::Promoted && promoted_end.is_none()), verdict)
+        (span, verdict)
     }
 
     /// Combines the verdicts on a partition, and adds the place, the likely cause and the remedy.

@@ -29,8 +29,8 @@ pub struct ClusterReport {
     /// The failing links of the excluded nodes, each with the excluded end first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing_links: Vec<(NodeId, NodeId)>,
-    /// `None` in the reply of 0.3.0.
-    pub partitions: Option<ImpairedPartitions>,
+    /// The partitions that are not healthy.
+    pub partitions: ImpairedPartitions,
 }
 
 impl ClusterReport {
@@ -46,10 +46,10 @@ impl ClusterReport {
                 report.redact(&shows_partition, &shows_group);
             }
         }
-        if let Some(ImpairedPartitions { unavailable, under_replicated, lost }) = &mut self.partitions {
-            for affected in [unavailable, under_replicated, lost] {
-                affected.examples.retain(|name| shows_partition(name));
-            }
+
+        let ImpairedPartitions { unavailable, under_replicated, lost } = &mut self.partitions;
+        for affected in [unavailable, under_replicated, lost] {
+            affected.examples.retain(|name| shows_partition(name));
         }
     }
 }

@@ -64,8 +64,6 @@ pub(super) struct Comparison<'a> {
     matched: u64,
     /// The keys whose latest record so far is in only one cluster.
     suspects: HashSet<u64>,
-    /// The first record since the last match that only the source has.
-    unmatched: Option<i64>,
     /// Offsets that Walrus has deleted, but the source has not.
     deleted: Option<Range<i64>>,
     /// Why the latest fetch failed, if that may pass.
@@ -84,7 +82,6 @@ impl<'a> Comparison<'a> {
             cursors: [Cursor::new(start..end), Cursor::new(start..end.min(span.copied.end))],
             matched: 0,
             suspects: HashSet::new(),
-            unmatched: None,
             deleted: None,
             failure: None,
             verdict: Verdict::Equal,
@@ -212,7 +209,6 @@ impl<'a> Comparison<'a> {
 
     fn count_match(&mut self, records: u64, key: Option<u64>) {
         self.matched += records;
-        self.unmatched = None;
         if self.span.depth != Depth::All && !self.suspects.is_empty() {
             // The logs have not parted before this record, which is all that a limited comparison asks.
             self.suspects.clear();
@@ -227,9 +223,6 @@ impl<'a> Comparison<'a> {
         let Some(key) = record.key.filter(|_| offset < self.span.copied.end) else {
             return self.differ(offset, format!("only {side} has a record at offset {offset}"));
         };
-        if side == Side::Source {
-            self.unmatched.get_or_insert(offset);
-        }
         if self.span.depth != Depth::Overlap && self.suspects.insert(key) && self.suspects.len() > SUSPECTS_MAX {
             self.suspects = HashSet::new();
             let reason = format!(
@@ -288,24 +281,14 @@ impl<'a> Comparison<'a> {
             return None;
         }
 
-        let reason = if let Some(deleted) = self.deleted.filter(|_| !is_conclusive) {
-            Some(format!(
+        let doubt = self.deleted.filter(|_| !is_conclusive).map_or(Verdict::Equal, |deleted| {
+            let reason = format!(
                 "Walrus has deleted offsets {} to {}, which the source still has",
                 deleted.start,
                 deleted.end - 1
-            ))
-        } else if !span.may_have_late_writes {
-            None
-        } else if let Some(offset) = self.unmatched {
-            Some(format!(
-                "the record at offset {offset} was either written to the source after the promotion, or compacted in \
-                 Walrus; the promotion has not stored its ends"
-            ))
-        } else {
-            let reason = "the source has deleted its last records, and the promotion has not stored its ends";
-            (self.matched == 0 && span.offsets.start > 0).then(|| reason.to_owned())
-        };
-        let doubt = reason.map_or(Verdict::Equal, |reason| Verdict::CannotTell(Doubt::lasting(reason)));
+            );
+            Verdict::CannotTell(Doubt::lasting(reason))
+        });
         Some(Compared { verdict: verdict.and(doubt), records: self.matched })
     }
 }

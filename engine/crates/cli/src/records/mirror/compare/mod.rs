@@ -54,23 +54,17 @@ pub(super) struct Span {
     copied: Range<i64>,
     depth: Depth,
     is_compacted: bool,
-    may_have_late_writes: bool,
 }
 
 impl Span {
     pub(super) fn new(topic: &str, partition: i32, offsets: Range<i64>, copied: Range<i64>, depth: Depth) -> Self {
         let topic = topic.to_owned();
-        Span { topic, partition, offsets, copied, depth, is_compacted: false, may_have_late_writes: false }
+        Span { topic, partition, offsets, copied, depth, is_compacted: false }
     }
 
     /// Allows for records that compaction has removed in only one of the clusters.
     pub(super) fn with_compaction(self, is_compacted: bool) -> Self {
         Span { is_compacted, ..self }
-    }
-
-    /// Says that the span may reach beyond the promotion, so that the source's last record must be found in the copy.
-    pub(super) fn with_late_writes(self, may_have_late_writes: bool) -> Self {
-        Span { may_have_late_writes, ..self }
     }
 
     /// Returns the number of offsets.

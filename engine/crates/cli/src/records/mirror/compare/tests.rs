@@ -150,18 +150,6 @@ fn a_write_after_the_promotion_may_have_replaced_a_record() {
 }
 
 #[test]
-fn without_the_ends_of_the_promotion_a_replaced_record_may_be_a_late_one() {
-    let late = |source: &mut Memory, copy, depth| {
-        run(source, &mut Memory::of(copy), depth, |span| span.with_compaction(true).with_late_writes(true))
-    };
-    for depth in [Depth::All, Depth::Tail] {
-        assert_eq!(late(&mut Memory::of("a1 b1 -"), "a1 - - b2", depth), CannotTell);
-        assert_eq!(late(&mut Memory::of("b1 a1 -"), "- a1 - b2", depth), Equal(1));
-        assert_eq!(late(&mut Memory { start: 2, ..Memory::of("a1 b1") }, "a1 c1", depth), CannotTell);
-    }
-}
-
-#[test]
 fn only_the_source_may_delete_records() {
     let words = "a1+b1 c1 d1+e1 f1";
     let deleting = |deletion| Memory { deletion, ..Memory::of(words) };

@@ -82,7 +82,7 @@ pub fn problems(cluster: &ClusterReport) -> Vec<Problem> {
         }
     } else {
         cluster.nodes.iter().for_each(|member| check_member(cluster, member, &mut all));
-        cluster.partitions.iter().for_each(|partitions| check_partitions(partitions, &mut all));
+        check_partitions(&cluster.partitions, &mut all);
         if let Some(level) = cluster.nodes.iter().map(|it| it.max_level).min().filter(|level| *level > cluster.level) {
             let text = format!("all nodes support level {level}; `cluster upgrade` enables its features");
             all.push(of_cluster(ProblemKind::UpgradePending, text));

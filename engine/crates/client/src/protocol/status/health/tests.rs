@@ -3,7 +3,6 @@ use std::collections::BTreeSet;
 use walrus_common::level::Level;
 
 use super::*;
-use crate::protocol::metrics::BrokerMetrics;
 use crate::protocol::status::Condition;
 
 const LEVEL: Level = Level(7);
@@ -21,7 +20,6 @@ fn cluster(change: impl FnOnce(&mut ClusterReport)) -> ClusterReport {
         level: LEVEL,
         voters: [1, 2, 3].map(NodeId).into(),
         nodes: [1, 2, 3].map(member).into(),
-        partitions: Some(ImpairedPartitions::default()),
         ..ClusterReport::default()
     };
     change(&mut cluster);
@@ -35,7 +33,7 @@ fn with_report(change: impl FnOnce(&mut NodeReport)) -> ClusterReport {
 }
 
 fn with_partitions(change: impl FnOnce(&mut ImpairedPartitions)) -> ClusterReport {
-    cluster(|cluster| change(cluster.partitions.as_mut().expect("is set")))
+    cluster(|cluster| change(&mut cluster.partitions))
 }
 
 fn failing(kind: RequestKind) -> FailingRequest {
@@ -154,7 +152,7 @@ fn a_problem_names_its_node_and_partition_and_the_worst_comes_first() {
 fn many_partitions_are_one_problem() {
     let many = with_partitions(|it| (0..12).for_each(|_| it.add(Condition::UnderReplicated, || "t".into())));
     assert_eq!(texts(&many), ["12 under-replicated partitions, such as t/0"]);
-    assert_eq!(many.partitions.expect("is set").under_replicated.examples.len(), 10);
+    assert_eq!(many.partitions.under_replicated.examples.len(), 10);
     let one = with_partitions(|it| it.add(Condition::UnderReplicated, || "t/1".into()));
     assert_eq!(texts(&one), ["1 under-replicated partition: t/1"]);
 }
@@ -170,7 +168,7 @@ fn redaction_removes_names_but_no_problem() {
             failing(RequestKind::Write),
         ];
     });
-    report.partitions.iter_mut().for_each(|it| it.lost.add(|| "secret".into()));
+    report.partitions.lost.add(|| "secret".into());
     let kinds = |report: &ClusterReport| problems(report).iter().map(|it| it.kind).collect::<BTreeSet<_>>();
     let before = kinds(&report);
     report.redact(|name| name != "secret", |name| name != "secret");
@@ -184,13 +182,4 @@ fn the_name_of_a_health_is_that_in_its_json() {
     for health in [Health::Healthy, Health::Degraded, Health::Unavailable] {
         assert_eq!(serde_json::to_value(health).ok(), Some(health.name().into()));
     }
-}
-
-#[test]
-fn a_node_of_0_3_0_reports_through_its_metrics() {
-    let expired_certificates = vec!["ca".to_owned()];
-    let old = BrokerMetrics { damaged_coordinators: 2, expired_certificates, ..BrokerMetrics::default() };
-    let report = old.report();
-    assert_eq!((report.damaged_coordinators, report.expired_certificates.len()), (2, 1));
-    assert!(report.not_ready.is_some() && BrokerMetrics { ready: true, ..old }.report().not_ready.is_none());
 }
