@@ -175,7 +175,8 @@ mod tests {
     #[test]
     fn the_messages_keep_their_format() {
         golden::check::<Request>(golden::fixture!("golden/requests.json"));
-        golden::check::<Response>(golden::fixture!("golden/responses.json"));
+        // Clients read the same reports, and must accept unknown fields in them.
+        golden::check_local::<Response>(golden::fixture!("golden/responses.json"));
     }
 
     #[test]

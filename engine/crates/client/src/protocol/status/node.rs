@@ -1,4 +1,7 @@
-//! What only a node itself knows. Nodes send these types to each other, so a new field needs a new feature level.
+//! What only a node itself knows. Nodes send these types to each other and to clients.
+//!
+//! Their readers ignore unknown fields, so that a client keeps working with a later release. A report changes no state,
+//! so a node that drops a field cannot diverge from the others. A new variant still needs a new feature level.
 
 use serde::{Deserialize, Serialize};
 use walrus_common::level::is_default;
@@ -7,7 +10,6 @@ use super::JobKind;
 
 /// The state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct NodeReport {
     /// The release that the node runs.
     pub version: String,
@@ -50,7 +52,7 @@ pub struct NodeReport {
     /// The requests and background jobs that keep failing on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<FailingRequest>,
-    /// The size of the node's replicas, for the console. Clients get it from `DescribeLogDirs`.
+    /// The size of the node's replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,
 }
@@ -58,8 +60,6 @@ pub struct NodeReport {
 impl NodeReport {
     /// Removes the names of the partitions and groups that a user may not describe. The problems remain.
     pub fn redact(&mut self, shows_partition: impl Fn(&str) -> bool, shows_group: impl Fn(&str) -> bool) {
-        // A client of release 0.4.0 would reject the whole report.
-        self.stored_bytes = None;
         if self.stalled_partition.as_deref().is_some_and(|name| !shows_partition(name)) {
             self.stalled_partition = None;
         }
@@ -91,7 +91,6 @@ pub enum RequestKind {
 
 /// A request that has failed again and again, and still does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct FailingRequest {
     /// What fails.
     pub kind: RequestKind,
@@ -112,5 +111,20 @@ impl FailingRequest {
     /// Returns an entry for `count` partitions that names none of them.
     pub fn unnamed(kind: RequestKind, count: u64) -> Self {
         FailingRequest { kind, count, partition: None, group: None, offset: None, error: None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_with_the_fields_of_a_later_release_can_be_read() {
+        let failing = vec![FailingRequest::unnamed(RequestKind::Read, 2)];
+        let report = NodeReport { applied: 1, failing, ..NodeReport::default() };
+        let mut json = serde_json::json!(report);
+        json["later"] = 1.into();
+        json["failing"][0]["later"] = 1.into();
+        assert_eq!(NodeReport::deserialize(json).expect("is read"), report);
     }
 }
