@@ -15,10 +15,10 @@ use walrus_client::Client;
 use walrus_client::protocol::TopicSettings;
 use walrus_common::collections::SortCold;
 use walrus_common::platform::atomic_file::sync_dir;
-use walrus_metadata::state::TopicConfig;
 
 use super::files::{self, Summary};
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Partition, TEMPORARY, Topic};
+use super::topic_state::TopicState;
 use super::{Progress, at, stable, width};
 use crate::admin::group::share::{RECREATE, is_share_group};
 use crate::failure::Failure;
@@ -177,28 +177,23 @@ fn describe(
     name: &str,
     mut groups: BTreeMap<String, Offsets>,
 ) -> Result<Topic, Failure> {
-    #[derive(Deserialize)]
-    struct State {
-        settings: TopicConfig,
-    }
-
     let topic = cluster.topic(name)?;
     if topic.is_internal {
         return Err(Failure::Usage(format!(
             "`{name}` is internal; the backup of a topic includes its groups' offsets"
         )));
     }
-    let State { settings: config } = serde_json::from_str(session.client()?.state(name)?).map_err(|error| {
+    let state = TopicState::parse(session.client()?.state(name)?).map_err(|error| {
         Failure::Refused(format!("failed to read the settings of `{name}`: {error}; upgrade walrus-cli"))
     })?;
     // Such a topic lacks records and groups, and a restore of its backup would look complete.
-    if config.is_mirror() {
+    if state.is_mirror {
         return Err(Failure::Refused(format!(
             "the restore or mirror of `{name}` is unfinished; finish it, delete the topic, or name only the other topics"
         )));
     }
     let mut settings = settings::overrides(cluster, name)?;
-    let register = register_pairs(&config, &mut settings);
+    let register = register_pairs(state.register, &mut settings);
     let indexes = all_partitions(&topic);
     let starts = cluster.offsets(name, &indexes, EARLIEST)?;
     let ends = cluster.offsets(name, &indexes, LATEST)?;
@@ -214,24 +209,15 @@ fn describe(
     })
 }
 
-/// Returns the settings that Kafka has no names for, as in `REGISTER`. Moves a `segment.bytes` that Kafka would reject
-/// from `settings` to them.
-pub(super) fn register_pairs(config: &TopicConfig, settings: &mut BTreeMap<String, String>) -> String {
+/// Returns `register` as it is written in `REGISTER`. Moves a `segment.bytes` that Kafka would reject from `settings`
+/// to it.
+pub(super) fn register_pairs(register: TopicSettings, settings: &mut BTreeMap<String, String>) -> String {
     let segment_bytes = settings.get("segment.bytes").and_then(|bytes| bytes.parse().ok());
     let segment_bytes = segment_bytes.filter(|&bytes| bytes < KAFKA_SEGMENT_BYTES_MIN);
     if segment_bytes.is_some() {
         settings.remove("segment.bytes");
     }
-    let register = TopicSettings {
-        rotation: Some(config.rotation),
-        replicas: Some(config.replicas),
-        durability: Some(config.durability),
-        acks: Some(config.acks),
-        segment_entries: Some(config.segment_entries),
-        segment_bytes,
-        ..TopicSettings::default()
-    };
-    register.to_string().trim().into()
+    TopicSettings { segment_bytes, ..register }.to_string().trim().into()
 }
 
 /// Summarizes the files of earlier runs, and returns the offsets that are still missing. Returns `None` if some are

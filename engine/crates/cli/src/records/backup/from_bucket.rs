@@ -17,6 +17,7 @@ use super::create::register_pairs;
 use super::pace::Pace;
 use super::restore::{RestoreArgs, Retention, would_expire};
 use super::target::{APPEND_BYTES, open, own_state, update_retention};
+use super::topic_state::register_settings;
 use super::{Progress, width};
 use crate::failure::Failure;
 use crate::output::{Output, count, thousands};
@@ -246,7 +247,7 @@ impl<'a> Target<'a> {
         if let Some(limit) = exceeded.filter(|_| args.retention.is_none()) {
             return Err(would_expire(&topic.name, limit, &settings[limit]));
         }
-        let register = register_pairs(&topic.config, &mut settings);
+        let register = register_pairs(register_settings(&topic.config), &mut settings);
         Ok(Target { name, from, source, register, settings, next_offsets, skipped_offsets, state })
     }
 

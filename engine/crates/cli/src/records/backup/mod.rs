@@ -8,6 +8,7 @@ mod pace;
 mod restore;
 mod stable;
 mod target;
+mod topic_state;
 
 use std::io;
 use std::ops::Range;
