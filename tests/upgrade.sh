@@ -1,7 +1,18 @@
 #!/bin/sh
 # Rolls a loaded cluster from the previous release to the working tree and back. `make check SUITE=upgrade` runs it, and
-# sets PREVIOUS_RELEASE, ENGINE_TESTS and WORK.
+# sets PREVIOUS_RELEASE, ENGINE_TESTS and WORK. PREVIOUS_RELEASE is empty if no release can share a cluster with this one.
 set -eu
+
+# Upgrades from the binary $1, or from the working tree's own binary if that is empty.
+upgrade_from() {
+  WALRUS_PREVIOUS_RELEASE=$1 env $ENGINE_TESTS --test cluster -- --nocapture rolling_upgrade
+}
+
+if [ -z "${PREVIOUS_RELEASE:-}" ]; then
+  echo "There is no compatible previous release. The working tree plays both releases, with --test-levels."
+  upgrade_from ""
+  exit
+fi
 
 git cat-file -e "$PREVIOUS_RELEASE^{commit}" ||
   { echo "The previous release is not in this clone. Run: git fetch --unshallow"; exit 1; }
@@ -16,4 +27,4 @@ git archive "$PREVIOUS_RELEASE" | tar -x -C "$previous"
 (cd "$previous" &&
   CARGO_TARGET_DIR=$previous/target cargo build --locked -p walrus-engine --no-default-features --bin walrus)
 
-WALRUS_PREVIOUS_RELEASE=$previous/target/debug/walrus env $ENGINE_TESTS --test cluster -- --nocapture rolling_upgrade
+upgrade_from "$previous/target/debug/walrus"

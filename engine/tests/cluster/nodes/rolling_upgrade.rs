@@ -1,7 +1,7 @@
 //! A cluster under load moves to a new release, back, and forward again. Then its feature level is raised.
 //!
-//! `make check SUITE=upgrade` names the previous release's binary in `WALRUS_PREVIOUS_RELEASE`. Without that, the
-//! current binary plays both parts.
+//! `make check SUITE=upgrade` names the previous release's binary in `WALRUS_PREVIOUS_RELEASE`. If that is empty or not
+//! set, the current binary plays both parts.
 
 use std::path::PathBuf;
 
@@ -95,7 +95,8 @@ fn level(cluster: &Cluster, id: u64) -> Level {
 
 #[test]
 fn a_rolling_upgrade_and_downgrade_lose_nothing() {
-    let previous = std::env::var_os(PREVIOUS_RELEASE).map_or_else(binary, PathBuf::from);
+    let previous =
+        std::env::var_os(PREVIOUS_RELEASE).filter(|path| !path.is_empty()).map_or_else(binary, PathBuf::from);
     let previous = Release { binary: previous, flags: Vec::new() };
     let mut cluster = Cluster::prepare_here(3, &[]);
     (1..=3).for_each(|id| previous.install(&mut cluster, id));
