@@ -16,8 +16,15 @@ fi
 
 git cat-file -e "$PREVIOUS_RELEASE^{commit}" ||
   { echo "The previous release is not in this clone. Run: git fetch --unshallow"; exit 1; }
-git --no-pager diff --exit-code --find-renames=100% --diff-filter=MD "$PREVIOUS_RELEASE" -- 'engine/*/golden/level*' ||
-  { echo "The formats of a released feature level must not change. See CONTRIBUTING.md."; exit 1; }
+
+# A fixture has one value per line, and adding one may add a comma to another.
+values() { sed 's/,$//'; }
+for fixture in $(git ls-tree -r --name-only "$PREVIOUS_RELEASE" engine | grep -E '/golden/.*\.(json|hex)$'); do
+  if git show "$PREVIOUS_RELEASE:$fixture" | values | grep -vxF "$(values < "$fixture")"; then
+    echo "$fixture has lost these values of a released feature level. See CONTRIBUTING.md."
+    exit 1
+  fi
+done
 
 # The previous release needs its own target directory: in a shared one, cargo treats two checkouts of a package as the
 # same package and may leave the wrong binary behind.

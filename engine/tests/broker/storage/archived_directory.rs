@@ -1,7 +1,7 @@
 //! An archived data directory opens with its records, settings and offsets intact.
 //!
 //! The archive of a released feature level never changes. Until the level is released, write it again after a change of
-//! format, with `UPDATE_ARCHIVE=1 cargo test --test broker archived_directory`.
+//! format, with `UPDATE_GOLDEN=1 cargo test --test broker archived_directory`.
 
 use std::fs;
 use std::ops::Range;
@@ -27,13 +27,13 @@ use walrus_testkit::text::RawClient;
 
 use crate::support::TestBroker;
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/broker/storage/golden/level6/data.tar.gz");
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/broker/storage/golden/data.tar.gz");
 const REGISTER_SYNCED: &str = "REGISTER synced durability=synced segment_entries=40 retention_bytes=1073741824";
 const CODECS: [Compression; 4] = [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
 
 #[test]
 fn opens_with_records_settings_and_offsets_intact() {
-    if std::env::var_os("UPDATE_ARCHIVE").is_some() {
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
         write_archive();
     }
 

@@ -12,7 +12,7 @@ use crate::format::{
 
 #[test]
 fn store_json() {
-    golden::check_local::<Record>(concat!(include_str!("level1/store.json"), include_str!("level3/store.json")));
+    golden::check_local::<Record>(golden::fixture!("store.json"));
 }
 
 #[test]
@@ -29,19 +29,15 @@ fn binary_structures() {
             BatchHeader { form, crc: 0, length: 5, uid, epoch, base_index: 6, count: 7, filler: 1, timestamp_ms: 8 };
         header.seal(Crc::new()).to_vec()
     };
-    let fence = |suspect, forgotten, clean_length| {
-        FenceEntry {
-            uid,
-            fence_epoch: epoch,
-            complete_since: 5,
-            suspect,
-            clean_length,
-            length_min: 0,
-            index_limit: None,
-            forgotten,
-        }
-        .encode()
-        .to_vec()
+    let fence = FenceEntry {
+        uid,
+        fence_epoch: epoch,
+        complete_since: 5,
+        suspect: false,
+        clean_length: None,
+        length_min: 0,
+        index_limit: None,
+        forgotten: false,
     };
     let round = RoundHeader { crc: 0, sequence: 5, length: 4, parts: 1, journal_id: 6 };
     let structures = [
@@ -53,28 +49,10 @@ fn binary_structures() {
         Footer { uid, epoch, count: 5, data_end: 6, entries: 1, summary_bytes: 0, summary_crc: 0 }.encode(&[(7, 8)]),
         round.seal([b"body".as_slice()].into_iter()).to_vec(),
         PartHeader { uid, position: 5, length: 6 }.encode().to_vec(),
-        fence(true, false, None),
-        fence(false, true, Some(6)),
+        FenceEntry { suspect: true, ..fence }.encode().to_vec(),
+        FenceEntry { forgotten: true, clean_length: Some(6), ..fence }.encode().to_vec(),
+        ReuseMark { written_end: 5 }.encode().to_vec(),
+        FenceEntry { index_limit: Some(7), ..fence }.encode().to_vec(),
     ];
-    golden::check_bytes(include_str!("level1/structures.hex"), structures);
-}
-
-#[test]
-fn reuse_mark() {
-    golden::check_bytes(include_str!("level3/reuse_mark.hex"), [ReuseMark { written_end: 5 }.encode().to_vec()]);
-}
-
-#[test]
-fn fence_entry_with_an_index_limit() {
-    let entry = FenceEntry {
-        uid: SegmentUid { partition_id: PartitionId(2), number: 3 },
-        fence_epoch: Epoch(4),
-        complete_since: 5,
-        suspect: false,
-        clean_length: None,
-        length_min: 0,
-        index_limit: Some(7),
-        forgotten: false,
-    };
-    golden::check_bytes(include_str!("level3/fence.hex"), [entry.encode().to_vec()]);
+    golden::check_bytes(golden::fixture!("structures.hex"), structures);
 }
