@@ -23,7 +23,8 @@ use tokio::sync::SetOnce;
 
 /// The remedy for a node, a directory or a bucket from before [`Level::FIRST`].
 pub const MOVE_DATA_REMEDY: &str = "Walrus 0.5.0 and earlier cannot be upgraded in place; start a new cluster, and \
-    move the data with `walrus-cli mirror`, or with `topic backup` and `topic restore` (see docs/operating.md#upgrades)";
+    move the data with `walrus-cli mirror`, or with `topic backup` and `topic restore` \
+    (see docs/operating.md#upgrades)";
 
 /// A feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,13 +32,15 @@ pub const MOVE_DATA_REMEDY: &str = "Walrus 0.5.0 and earlier cannot be upgraded 
 pub struct Level(pub u32);
 
 impl Level {
-    /// The lowest level from which a cluster can be upgraded, and the level of empty metadata.
+    /// The level of empty metadata. The founder's registration raises it, which also causes the first snapshot.
+    pub const EMPTY: Level = Level(1);
+    /// The lowest level from which a cluster can be upgraded.
     pub const FIRST: Level = Level(6);
 }
 
 impl Default for Level {
     fn default() -> Self {
-        Level::FIRST
+        Level::EMPTY
     }
 }
 
@@ -47,7 +50,7 @@ impl fmt::Display for Level {
     }
 }
 
-/// An inclusive range of levels, written as `6` or `6-7`. The default is the first level alone.
+/// An inclusive range of levels, written as `6` or `6-7`. The default is [`Level::EMPTY`] alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Levels {
@@ -76,8 +79,8 @@ impl FromStr for Levels {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (min, max) = text.split_once('-').unwrap_or((text, text));
         match (min.parse().map(Level), max.parse().map(Level)) {
-            (Ok(min), Ok(max)) if Level::FIRST <= min && min <= max => Ok(Levels { min, max }),
-            _ => Err("expected a feature level of at least 6, or a range such as 6-7"),
+            (Ok(min), Ok(max)) if Level::EMPTY <= min && min <= max => Ok(Levels { min, max }),
+            _ => Err("expected a feature level or a range of them, such as 6-7"),
         }
     }
 }
@@ -119,7 +122,7 @@ pub struct LevelTracker {
 
 impl LevelTracker {
     pub fn new(supported: Levels) -> Self {
-        LevelTracker { supported, applied: AtomicU32::new(Level::FIRST.0), refused: SetOnce::new() }
+        LevelTracker { supported, applied: AtomicU32::new(Level::EMPTY.0), refused: SetOnce::new() }
     }
 
     /// Returns the levels that this node supports.
@@ -172,7 +175,7 @@ mod tests {
         for text in ["6", "6-7", "8-12"] {
             assert_eq!(text.parse::<Levels>().expect("is valid").to_string(), text);
         }
-        for text in ["", "5", "5-6", "7-6", "6-", "6-7-8", "x"] {
+        for text in ["", "0", "0-6", "7-6", "6-", "6-7-8", "x"] {
             assert!(text.parse::<Levels>().is_err(), "{text}");
         }
     }

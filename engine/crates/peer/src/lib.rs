@@ -349,7 +349,7 @@ impl Peers {
         let question = Hello {
             membership: hello.membership,
             address: String::new(),
-            levels: PeerLevels { supported: self.level().supported(), applied: Level::FIRST },
+            levels: PeerLevels { supported: self.level().supported(), applied: Level::EMPTY },
             ..self.hello(NodeId::NONE, Purpose::Control)
         };
         let Ok((_, answer)) = self.try_greet(address, &question).await else { return false };

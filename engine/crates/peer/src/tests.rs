@@ -87,6 +87,7 @@ async fn a_node_learns_from_either_side_of_a_handshake_that_it_is_too_old() {
 async fn a_node_of_0_5_0_that_asks_to_join_is_told_the_level_and_gets_no_connection() {
     let (listener, address) = bind().await;
     let node = peers(NodeId(1), &address, "");
+    node.level().set_applied(Level(6));
     let (acceptor, _requests, ..) = Acceptor::new(node.clone(), Vec::new());
     tokio::spawn(acceptor.run(listener));
 

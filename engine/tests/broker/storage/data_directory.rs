@@ -42,7 +42,7 @@ const PARTS: [(&str, &[Damage]); 9] = [
 fn run(dir: &Path, work: impl FnOnce(&mut RawClient)) -> Result<(), NodeError> {
     let runtime = Runtime::new().expect("runtime");
     let mut config = config(dir);
-    // A cluster that starts above the first level writes a snapshot in the background, at no predictable time.
+    // A cluster that starts above `Level::EMPTY` writes a snapshot in the background, at no predictable time.
     config.levels = "1".parse().expect("a range");
     let node = runtime.block_on(Node::start(config))?;
     work(&mut RawClient::connect(node.client_address()));

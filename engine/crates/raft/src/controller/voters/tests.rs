@@ -27,7 +27,8 @@ struct Scene {
 
 impl Scene {
     fn new(racks: &[&str], voters: &[RaftId]) -> Self {
-        let state = cluster_in_racks(racks);
+        let mut state = cluster_in_racks(racks);
+        state.level = walrus_common::level::Levels::SUPPORTED.min;
         Scene {
             members: addresses(&state),
             state,
