@@ -18,7 +18,8 @@ use walrus_common::types::{NodeId, SegmentUid};
 use walrus_peer::backoff::Backoff;
 use walrus_store::Segment;
 
-use super::{FollowerState, LedSegment, LedSegments, ReplicaProgress, SOON_BYTES};
+use super::follower_progress::{FollowerState, ReplicaProgress};
+use super::{LedSegment, LedSegments, SOON_BYTES};
 use crate::replication::queue::ReplicaQueue;
 
 /// A follower is late if it has not caught up for this long, like Kafka's `replica.lag.time.max.ms`.
@@ -126,12 +127,14 @@ impl LedSegment {
     fn time_behind(&self, node_id: NodeId, now: Instant) -> Duration {
         let index = self.index_of(node_id).expect("a segment is listed only in the queues of its followers");
         let progress = &mut *self.progress.lock();
-        let (follower, target) = (&mut progress.followers[index], (progress.submitted, now));
+        let follower = &mut progress.followers[index];
+        let target = (progress.submitted, now);
+
         follower.behind = match follower.behind {
             // The leader sends no batches to this replica, so its delay says nothing about the node's speed and must
             // not make the node late in other segments. The replica is reported as lagging in any case.
-            _ if follower.state == FollowerState::Unavailable => None,
-            Some(Behind { target: (end, at), .. }) if follower.stored >= end => {
+            _ if follower.state() == FollowerState::Unavailable => None,
+            Some(Behind { target: (end, at), .. }) if follower.stored() >= end => {
                 Some(Behind { caught_up_at: at, target })
             }
             behind => behind.or(Some(Behind { caught_up_at: now, target })),
@@ -160,17 +163,10 @@ impl LedSegment {
         let progress = &mut *self.progress.lock();
         let follower = &mut progress.followers[index];
         if follower.tracking == Tracking::Listed && !follower.lacks(progress.submitted) {
-            (follower.tracking, follower.behind) = (Tracking::CaughtUp, None);
+            follower.tracking = Tracking::CaughtUp;
+            follower.behind = None;
             self.queues[index].may_lag.lock().remove(&self.at.uid);
         }
         follower.tracking != Tracking::Listed
-    }
-}
-
-impl ReplicaProgress {
-    /// Returns false only if the follower is available and has acknowledged both `count` records and all records that
-    /// were submitted before it last reported its position.
-    fn lacks(&self, count: u64) -> bool {
-        self.state == FollowerState::Unavailable || self.stored < count.max(self.complete_at)
     }
 }

@@ -10,6 +10,7 @@
 //! A *live* follower gets each batch as it is submitted. A follower that overflows its queue or reconnects catches up
 //! from the segment file, and then becomes live again.
 
+mod follower_progress;
 mod lag;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use walrus_metadata::state::{Replica, SegmentAt};
 use walrus_raft::lease::Lease;
 use walrus_store::{Demand, Observer, Segment, Submitted};
 
+use self::follower_progress::{FollowerState, ReplicaProgress};
 use super::messages::{Message, Open};
 use super::queue::ReplicaQueue;
 use super::quorum::committed_end;
@@ -88,17 +90,6 @@ impl LedSegments {
     }
 }
 
-/// Determines how a follower receives batches.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FollowerState {
-    /// Its position is unknown, or it rejects batches. Nothing is sent.
-    Unavailable,
-    /// It is catching up from the segment file.
-    CatchingUp,
-    /// It receives each batch as it is submitted.
-    Live,
-}
-
 #[derive(Debug)]
 struct Progress {
     /// The leader's local end.
@@ -110,29 +101,6 @@ struct Progress {
     held: bool,
     /// The high watermark at which `waiting` first found uncommitted records, and the time of that call.
     stuck: Option<(u64, Instant)>,
-}
-
-#[derive(Debug)]
-struct ReplicaProgress {
-    /// The follower's acknowledged local end.
-    stored: u64,
-    /// Index to send next.
-    next: u64,
-    state: FollowerState,
-    /// The follower has not been sent the latest high watermark.
-    commit_due: bool,
-    /// Consumers read from the follower's replica, so the leader sends it batches and high watermarks without delay.
-    has_consumers: bool,
-    /// The token from the `Position` of a suspect follower, or 0. Once the follower has stored `complete_at` records,
-    /// the leader returns the token in a `ClearSuspect`.
-    suspect_token: u64,
-    /// The value of `submitted` when the follower last reported its position. The follower cannot have acknowledged
-    /// more records before then, so once it holds this many, it has regained any that it lost.
-    complete_at: u64,
-    /// When the follower reported that its replica has failed.
-    failed_since: Option<Instant>,
-    tracking: lag::Tracking,
-    behind: Option<lag::Behind>,
 }
 
 /// What to send next to a follower that is catching up.
@@ -161,22 +129,10 @@ impl LedSegment {
         lease: Lease,
         activity: Activity,
     ) -> Self {
-        let fresh = |_: &_| ReplicaProgress {
-            stored: 0,
-            next: 0,
-            state: FollowerState::Unavailable,
-            commit_due: false,
-            has_consumers: false,
-            suspect_token: 0,
-            complete_at: 0,
-            failed_since: None,
-            tracking: lag::Tracking::Off,
-            behind: None,
-        };
         let progress = Progress {
             stored_here: 0,
             submitted: 0,
-            followers: queues.iter().map(fresh).collect(),
+            followers: queues.iter().map(|_| ReplicaProgress::new()).collect(),
             held: false,
             stuck: None,
         };
@@ -189,7 +145,7 @@ impl LedSegment {
         for (follower, queue) in progress.followers.iter_mut().zip(&self.queues) {
             // A new segment is empty on every node, so there is no need to ask for positions.
             if queue.push_message(&self.open_message(segment, Some(0))) {
-                follower.state = FollowerState::Live;
+                follower.start_live();
             }
         }
     }
@@ -198,7 +154,7 @@ impl LedSegment {
     pub(crate) fn reconnected(&self, segment: &Segment, node_id: NodeId) {
         let mut progress = self.progress.lock();
         if let Some(index) = self.index_of(node_id) {
-            progress.followers[index].state = FollowerState::Unavailable;
+            progress.followers[index].pause();
             self.may_lag(index, &mut progress.followers[index]);
             self.queues[index].push_message(&self.open_message(segment, None));
         }
@@ -215,18 +171,13 @@ impl LedSegment {
         let mut progress = self.progress.lock();
         let submitted = progress.submitted;
         let follower = &mut progress.followers[index];
-        follower.next = next;
-        follower.suspect_token = suspect_token;
-        follower.complete_at = submitted;
-        follower.failed_since = None;
+
+        follower.resume_at(next, submitted, suspect_token);
         self.may_lag(index, follower);
-        // The follower may have lost records that it acknowledged earlier, for example in a power failure. Those must
-        // no longer count towards a quorum.
-        follower.stored = follower.stored.min(next);
-        follower.state = if next == submitted { FollowerState::Live } else { FollowerState::CatchingUp };
-        if follower.state == FollowerState::CatchingUp {
+        if follower.state() == FollowerState::CatchingUp {
             self.queues[index].push_lagging(self.at.uid);
         }
+
         // A restarted follower does not know the high watermark, and an idle partition sends no batch to carry it.
         follower.commit_due = true;
         self.queues[index].push_commit(self.at);
@@ -237,7 +188,7 @@ impl LedSegment {
     pub(crate) fn pause_follower(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
             let follower = &mut self.progress.lock().followers[index];
-            follower.state = FollowerState::Unavailable;
+            follower.pause();
             self.may_lag(index, follower);
         }
     }
@@ -246,8 +197,7 @@ impl LedSegment {
     pub(crate) fn on_replica_failed(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
             let follower = &mut self.progress.lock().followers[index];
-            follower.state = FollowerState::Unavailable;
-            follower.failed_since.get_or_insert_with(Instant::now);
+            follower.fail();
             self.activity.notify(Watcher::FailedReplicas);
             self.may_lag(index, follower);
         }
@@ -257,7 +207,7 @@ impl LedSegment {
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(crate) fn failed_for(&self) -> Option<Duration> {
         let progress = self.progress.lock();
-        progress.followers.iter().filter_map(|follower| follower.failed_since).map(|since| since.elapsed()).max()
+        progress.followers.iter().filter_map(ReplicaProgress::failed_for).max()
     }
 
     /// Returns what to send next to a lagging follower, and makes it live if it has caught up.
@@ -266,23 +216,19 @@ impl LedSegment {
         let mut progress = self.progress.lock();
         let submitted = progress.submitted;
         let follower = &mut progress.followers[index];
-        if follower.state != FollowerState::CatchingUp {
-            return Next::Nothing;
+
+        follower.go_live_if_caught_up(submitted);
+        match follower.state() {
+            FollowerState::CatchingUp => Next::From(follower.next()),
+            FollowerState::Live | FollowerState::Unavailable => Next::Nothing,
         }
-        if follower.next == submitted {
-            follower.state = FollowerState::Live;
-            return Next::Nothing;
-        }
-        Next::From(follower.next)
     }
 
     /// Makes a follower catch up from record `from` on, because the queued batch that starts there was not sent.
     pub(crate) fn rewind(&self, node_id: NodeId, from: u64) {
         let Some(index) = self.index_of(node_id) else { return };
         let follower = &mut self.progress.lock().followers[index];
-        follower.next = follower.next.min(from);
-        if follower.state == FollowerState::Live {
-            follower.state = FollowerState::CatchingUp;
+        if follower.rewind(from) {
             self.queues[index].push_lagging(self.at.uid);
         }
     }
@@ -293,14 +239,9 @@ impl LedSegment {
         let mut progress = self.progress.lock();
         let submitted = progress.submitted;
         let follower = &mut progress.followers[index];
-        if follower.state != FollowerState::CatchingUp || follower.next != from {
-            return follower.state == FollowerState::CatchingUp;
-        }
-        follower.next = to;
-        if follower.next == submitted {
-            follower.state = FollowerState::Live;
-        }
-        follower.state == FollowerState::CatchingUp
+
+        follower.record_catch_up(from..to, submitted);
+        follower.state() == FollowerState::CatchingUp
     }
 
     /// Handles a follower's acknowledgement of all records below `stored`. If that clears its suspect state, returns
@@ -308,14 +249,12 @@ impl LedSegment {
     pub(crate) fn on_acknowledged(&self, segment: &Segment, node_id: NodeId, stored: u64) -> Option<(u64, u64)> {
         let index = self.index_of(node_id)?;
         let mut progress = self.progress.lock();
-        let follower = &mut progress.followers[index];
-        follower.stored = follower.stored.max(stored);
-        let complete = follower.suspect_token != 0 && follower.stored >= follower.complete_at;
-        let clears = complete.then(|| (follower.stored, std::mem::take(&mut follower.suspect_token)));
+        let clears = progress.followers[index].acknowledge(stored);
         #[cfg(feature = "sim")]
-        if complete {
+        if clears.is_some() {
             segment.trace_step(Step::Whole { copy: node_id });
         }
+
         self.advance_high_watermark(&mut progress, segment);
         clears
     }
@@ -354,6 +293,7 @@ impl LedSegment {
             progress.stuck = None;
             return None;
         }
+
         let now = Instant::now();
         let since = progress.stuck.filter(|(at, _)| *at == committed).map_or(now, |(_, since)| since);
         progress.stuck = Some((committed, since));
@@ -381,14 +321,16 @@ impl LedSegment {
         let count = progress.followers.len();
         // Break ties by partition id, so that different partitions prefer different followers and the load is spread.
         let first = self.at.uid.partition_id.spread_over(count);
+
         let rank = |index: usize| {
             let follower = &progress.followers[index];
             (
-                follower.state != FollowerState::Live,
-                progress.submitted.saturating_sub(follower.stored),
+                follower.state() != FollowerState::Live,
+                progress.submitted.saturating_sub(follower.stored()),
                 (index + count - first) % count,
             )
         };
+
         let is_awaited = |index: usize| {
             let before = (0..count).filter(|other| rank(*other) < rank(index)).count();
             before + 1 < self.needed || progress.followers[index].has_consumers
@@ -399,10 +341,10 @@ impl LedSegment {
     /// Returns the followers that lack records below `count` and are not about to catch up.
     pub(crate) fn short_of(&self, segment: &Segment, count: u64) -> Vec<NodeId> {
         let record_bytes = (segment.size_bytes() / count.max(1)).max(1);
-        let is_short = |follower: &ReplicaProgress| match follower.state {
+        let is_short = |follower: &ReplicaProgress| match follower.state() {
             FollowerState::Live => false,
-            FollowerState::CatchingUp => follower.stored + SOON_BYTES / record_bytes < count,
-            FollowerState::Unavailable => follower.stored < count,
+            FollowerState::CatchingUp => follower.stored() + SOON_BYTES / record_bytes < count,
+            FollowerState::Unavailable => follower.stored() < count,
         };
         let progress = self.progress.lock();
         let followers = progress.followers.iter().zip(&self.queues);
@@ -411,7 +353,7 @@ impl LedSegment {
 
     /// Returns true if any follower lacks records below `count`.
     pub fn lacking(&self, count: u64) -> bool {
-        self.progress.lock().followers.iter().any(|follower| follower.stored < count)
+        self.progress.lock().followers.iter().any(|follower| follower.stored() < count)
     }
 
     fn index_of(&self, node_id: NodeId) -> Option<usize> {
@@ -421,35 +363,38 @@ impl LedSegment {
     /// Advances the high watermark to what a quorum has stored. The lease is checked here, after the write and before
     /// the acknowledgement.
     fn advance_high_watermark(&self, progress: &mut Progress, segment: &Segment) {
-        let followers = progress.followers.iter().map(|follower| follower.stored);
+        let followers = progress.followers.iter().map(ReplicaProgress::stored);
         let high_watermark = committed_end(followers.chain([progress.stored_here]), self.needed);
-        if high_watermark > segment.committed() {
-            progress.held = !self.lease.is_valid();
-            if progress.held {
-                return;
-            }
-            // Closed segments are exempt. There, a shorter batch from another replica may replace a failed write, which
-            // lowers `submitted` below what the followers have already acknowledged.
-            debug_assert!(
-                high_watermark <= progress.submitted || !segment.is_open(),
-                "invariant 2: a quorum of segment {} acknowledged unsubmitted records",
-                self.at.uid
-            );
-            segment.commit(high_watermark);
-            #[cfg(feature = "sim")]
-            segment.trace_step(Step::Ack { to: high_watermark });
-            for (index, queue) in self.queues.iter().enumerate() {
-                let follower = &mut progress.followers[index];
-                if follower.has_consumers && follower.state == FollowerState::Live {
-                    // The queue does not limit messages, but these cannot pile up: each one results from a batch that
-                    // was queued, and once the queue is too full for a batch, the follower stops being live and gets no
-                    // more of them.
-                    queue.push_message(&Message::Commit { at: self.at, committed: high_watermark });
-                } else if follower.state != FollowerState::Unavailable
-                    && !std::mem::replace(&mut follower.commit_due, true)
-                {
-                    queue.push_commit(self.at);
-                }
+        if high_watermark <= segment.committed() {
+            return;
+        }
+
+        progress.held = !self.lease.is_valid();
+        if progress.held {
+            return;
+        }
+
+        // Closed segments are exempt. There, a shorter batch from another replica may replace a failed write, which
+        // lowers `submitted` below what the followers have already acknowledged.
+        debug_assert!(
+            high_watermark <= progress.submitted || !segment.is_open(),
+            "invariant 2: a quorum of segment {} acknowledged unsubmitted records",
+            self.at.uid
+        );
+        segment.commit(high_watermark);
+        #[cfg(feature = "sim")]
+        segment.trace_step(Step::Ack { to: high_watermark });
+
+        for (follower, queue) in progress.followers.iter_mut().zip(&self.queues) {
+            if follower.has_consumers && follower.state() == FollowerState::Live {
+                // The queue does not limit messages, but these cannot pile up: each one results from a batch that was
+                // queued, and once the queue is too full for a batch, the follower stops being live and gets no more of
+                // them.
+                queue.push_message(&Message::Commit { at: self.at, committed: high_watermark });
+            } else if follower.state() != FollowerState::Unavailable
+                && !std::mem::replace(&mut follower.commit_due, true)
+            {
+                queue.push_commit(self.at);
             }
         }
     }
@@ -469,20 +414,22 @@ impl Observer for LedSegment {
         progress.submitted = records.end;
         #[cfg(feature = "sim")]
         segment.trace_step(Step::Send { from: records.start, to: records.end });
+
         let awaited = self.awaited(&progress);
         for (index, (follower, queue)) in progress.followers.iter_mut().zip(&self.queues).enumerate() {
             self.may_lag(index, follower);
-            if follower.state != FollowerState::Live {
+            if follower.state() != FollowerState::Live {
                 continue;
             }
-            if follower.next == records.start && queue.push_batch(segment, self.at, batch, awaited & 1 << index != 0) {
-                follower.next = records.end;
-                follower.commit_due = false;
+            let is_awaited = awaited & 1 << index != 0;
+            if follower.next() == records.start && queue.push_batch(segment, self.at, batch, is_awaited) {
+                follower.record_live_batch(records.end);
             } else {
-                follower.state = FollowerState::CatchingUp;
+                follower.fall_behind();
                 queue.push_lagging(self.at.uid);
             }
         }
+
         drop(progress);
         self.queues.iter().for_each(|queue| queue.send_due());
     }
@@ -493,9 +440,11 @@ impl Observer for LedSegment {
         // `Reports::progressed`.
         let stored = segment.local_end();
         let fence_epoch = segment.fence_epoch();
+
         // The store also calls this when the segment fails, which a background fsync can cause long after the last
         // append. The watchdog skips idle partitions, so it must be notified in order to find the failure.
         self.activity.notify(Watcher::Commits);
+
         let mut progress = self.progress.lock();
         assert!(stored <= progress.submitted, "invariant 1: segment {} stored an unsubmitted batch", self.at.uid);
         if fence_epoch <= self.at.epoch {
@@ -503,8 +452,9 @@ impl Observer for LedSegment {
             progress.stored_here = progress.stored_here.max(stored);
             self.advance_high_watermark(&mut progress, segment);
         }
+
         for (follower, queue) in progress.followers.iter().zip(&self.queues) {
-            if follower.state == FollowerState::CatchingUp {
+            if follower.state() == FollowerState::CatchingUp {
                 // The file has grown, so catch-up can continue.
                 queue.wake();
             }
