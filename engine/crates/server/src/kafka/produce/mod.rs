@@ -74,9 +74,27 @@ struct Reply {
     endpoints: Vec<MetadataResponseBroker>,
     /// Number of leading partitions that have completed.
     completed: usize,
-    _memory: Option<Reservation>,
+    memory: QueuedMemory,
+}
+
+/// Accounts for the memory of a [`Reply`] while it is queued.
+struct QueuedMemory {
+    _reservation: Option<Reservation>,
     /// The memory of a user's reply that has no reservation.
     unreserved_bytes: usize,
+}
+
+/// Whether a request belongs to a transaction.
+enum Transactional<'a> {
+    No,
+    /// The client may not use the transactional id that it has sent.
+    Denied(Code),
+    Yes {
+        transaction: Transaction<'a>,
+        /// The result of [`Connection::writable`] for each topic. A topic is checked only once, because denials are
+        /// logged and counted.
+        names: Vec<Result<&'a str, Code>>,
+    },
 }
 
 /// Estimates the memory of a request's [`Reply`].
@@ -134,7 +152,8 @@ impl PartitionAppend {
         let Some((partition, accepted)) = &self.accepted else { return Poll::Ready(()) };
         accepted.poll_outcome(cx, log, partition).map(|outcome| {
             if let Some(rejection) = outcome.rejection {
-                (self.code, self.base_offset) = (rejection.kind.into(), -1);
+                self.code = rejection.kind.into();
+                self.base_offset = -1;
             }
             self.accepted = None;
         })
@@ -144,57 +163,142 @@ impl PartitionAppend {
 impl Connection {
     /// Appends the batches of one request of `bytes` and queues its response.
     pub(super) async fn produce(&mut self, request: Request<'_>, bytes: usize) -> Result<(), Close> {
-        let mut sent: ProduceRequest<'_> = request.decode()?;
-        let needed = if self.channel.memory.replies.user().is_some() { reply_bytes(&sent) } else { 0 };
-        let mut memory = None;
-        if self.channel.pending_responses.unreserved_bytes + needed > UNRESERVED_BYTES {
-            memory = self.channel.memory.replies.try_reserve(needed);
-            if memory.is_none() {
-                // Drop the decoded request during the wait, because no reservation covers its arrays yet.
-                drop(sent);
-                memory = Box::pin(self.wait_for_reply_memory(needed)).await?;
-                sent = request.decode()?;
-            }
-        }
-        let unreserved_bytes = if memory.is_some() { 0 } else { needed };
-        let ProduceRequest { transactional_id, acks, topic_data, .. } = sent;
+        let header = request.header;
+        let (ProduceRequest { transactional_id, acks, topic_data, .. }, memory) =
+            self.decode_and_reserve(request).await?;
         if acks != 0 && self.redirect == Redirect::Signalled {
             return Ok(());
         }
+
+        let started = self.begin_produce(&topic_data);
+        let mut transactional = self.verify_transaction(transactional_id, &topic_data, header.version).await?;
+        let mut partitions = self.append_all(&topic_data, acks, header.version, &mut transactional).await?;
+
+        let rejection = partitions.iter().map(|partition| partition.code).find(|code| *code != Code::None);
+        let mut endpoints = Vec::new();
+        if rejection.is_some() && acks != 0 && header.version >= RECORD_ERRORS_VERSION {
+            endpoints = Box::pin(self.explain_rejections(&topic_data, &mut partitions)).await;
+        }
+        let has_record_errors = rejection.is_some() && partitions.iter().any(|it| !it.record_errors.is_empty());
+
+        let throttle_time_ms = self.channel.charge(QuotaKind::Produce, bytes).max(self.channel.charge_time());
+        if acks == 0
+            && let Some(code) = rejection
+        {
+            header.count(&self.channel.broker.counters, partitions.iter().map(|partition| partition.code));
+            // With `acks=0`, closing the connection is the only way to tell the client of a failure.
+            let text = format!("a Produce request with acks=0 has failed with {code:?}");
+            return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
+        }
+
+        let topics = topic_data.iter().map(|topic| (topic.name.echo().into(), topic.partition_data.len())).collect();
+        self.channel.pending_responses.push(Reply {
+            header,
+            started,
+            throttle_time_ms,
+            is_acks_zero: acks == 0,
+            topics,
+            partitions,
+            endpoints,
+            completed: 0,
+            memory,
+        });
+
+        if has_record_errors {
+            // The memory of record errors is not reserved from any budget. Wait until this response has left the queue,
+            // so that a connection holds at most one such response.
+            self.channel.drain().await?;
+            self.channel.pending_responses.restart_failure_window();
+        }
+        Ok(())
+    }
+
+    /// Decodes a request and reserves the memory of its [`Reply`], which may have to wait.
+    async fn decode_and_reserve<'a>(
+        &mut self,
+        request: Request<'a>,
+    ) -> Result<(ProduceRequest<'a>, QueuedMemory), Close> {
+        let mut sent: ProduceRequest<'_> = request.decode()?;
+        let needed = if self.channel.memory.replies.user().is_some() { reply_bytes(&sent) } else { 0 };
+
+        let mut reservation = None;
+        if self.channel.pending_responses.unreserved_bytes + needed > UNRESERVED_BYTES {
+            reservation = self.channel.memory.replies.try_reserve(needed);
+            if reservation.is_none() {
+                // Drop the decoded request during the wait, because no reservation covers its arrays yet.
+                drop(sent);
+                reservation = Box::pin(self.wait_for_reply_memory(needed)).await?;
+                sent = request.decode()?;
+            }
+        }
+
+        let unreserved_bytes = if reservation.is_some() { 0 } else { needed };
+        Ok((sent, QueuedMemory { _reservation: reservation, unreserved_bytes }))
+    }
+
+    /// Brings the connection's state up to date for a request that writes to `topics`. Returns its start time.
+    fn begin_produce(&mut self, topics: &[TopicProduceData<'_>]) -> Instant {
         self.channel.session.refresh();
-        let transactional_id = transactional_id.map(|id| id.transactional_id(&self.channel.session, Operation::Write));
-        let transactional_id = transactional_id.transpose().map_err(|(code, _)| code);
+
         let now = Instant::now();
         self.leader_deadline.begin_request(now);
         self.pending_retries.begin_request(now);
-        self.channel.pending_responses.failed_at.take_if(|failed| now >= *failed + FAILURE_WINDOW);
-        for topic in &topic_data {
+        self.channel.pending_responses.expire_failure_window(now);
+
+        for topic in topics {
             topic.partition_data.iter().for_each(|sent| self.produced_to.add(topic.name.echo(), sent.index));
         }
-        let mut transaction = transactional_id
-            .ok()
-            .flatten()
-            .map(|id| Transaction::new(&self.channel.broker.log, id, request.header.version));
-        // Each topic is checked once, because denials are logged and counted.
-        let mut checked = Vec::new();
-        if let Some(transaction) = &mut transaction {
-            checked.extend(topic_data.iter().map(|topic| self.writable(topic.name)));
-            let allowed = topic_data.iter().zip(&checked).filter_map(|(topic, name)| Some((topic, name.ok()?)));
-            let batches = allowed.filter(|(_, name)| !is_internal(name)).flat_map(|(topic, name)| {
-                topic.partition_data.iter().map(move |sent| (name, sent.index, sent.records.unwrap_or_default()))
-            });
-            let (batches, log) = (batches.collect(), Arc::clone(&self.channel.broker.log));
-            self.channel.send_while(Box::pin(transaction.verify_all(&log, batches))).await?;
-        }
-        let (mut partitions, mut checked) = (Vec::new(), checked.into_iter());
-        for topic in &topic_data {
-            let name = transactional_id.and_then(|_| checked.next().unwrap_or_else(|| self.writable(topic.name)));
+        now
+    }
+
+    /// Verifies a request's batches with the coordinator of its transaction, if it names one.
+    async fn verify_transaction<'a>(
+        &mut self,
+        id: Option<Guarded<'a>>,
+        topics: &[TopicProduceData<'a>],
+        version: i16,
+    ) -> Result<Transactional<'a>, Close> {
+        let Some(id) = id else { return Ok(Transactional::No) };
+        let id = match id.transactional_id(&self.channel.session, Operation::Write) {
+            Ok(id) => id,
+            Err((code, _)) => return Ok(Transactional::Denied(code)),
+        };
+
+        let names: Vec<_> = topics.iter().map(|topic| self.writable(topic.name)).collect();
+        let allowed = topics.iter().zip(&names).filter_map(|(topic, name)| Some((topic, name.ok()?)));
+        let batches = allowed.filter(|(_, name)| !is_internal(name)).flat_map(|(topic, name)| {
+            topic.partition_data.iter().map(move |sent| (name, sent.index, sent.records.unwrap_or_default()))
+        });
+        let batches = batches.collect();
+
+        let log = Arc::clone(&self.channel.broker.log);
+        let mut transaction = Transaction::new(&log, id, version);
+        self.channel.send_while(Box::pin(transaction.verify_all(&log, batches))).await?;
+        Ok(Transactional::Yes { transaction, names })
+    }
+
+    /// Appends or rejects each batch, in the order of the request.
+    async fn append_all(
+        &mut self,
+        topics: &[TopicProduceData<'_>],
+        acks: i16,
+        version: i16,
+        transactional: &mut Transactional<'_>,
+    ) -> Result<Vec<PartitionAppend>, Close> {
+        let mut partitions = Vec::new();
+        for (position, topic) in topics.iter().enumerate() {
+            let (name, mut transaction) = match transactional {
+                Transactional::No => (self.writable(topic.name), None),
+                Transactional::Denied(code) => (Err(*code), None),
+                Transactional::Yes { transaction, names } => (names[position], Some(transaction)),
+            };
+
             for sent in &topic.partition_data {
                 partitions.push(match name {
                     Ok(name) if (-1..=1).contains(&acks) => {
-                        let (batch, version) = (sent.records.unwrap_or_default(), request.header.version);
-                        let appended =
-                            self.append(name, sent.index, batch, version, acks == -1, transaction.as_mut()).await?;
+                        let batch = sent.records.unwrap_or_default();
+                        let transaction = transaction.as_deref_mut();
+                        let appended = self.append(name, sent.index, batch, version, acks == -1, transaction).await?;
                         if acks == 0 && appended.code == Code::NotLeaderOrFollower {
                             Box::pin(self.append_at_leader(name, sent.index, batch, version)).await?
                         } else {
@@ -206,41 +310,7 @@ impl Connection {
                 });
             }
         }
-        let mut endpoints = Vec::new();
-        let is_any_rejected = partitions.iter().any(|partition| partition.code != Code::None);
-        if is_any_rejected && acks != 0 && request.header.version >= RECORD_ERRORS_VERSION {
-            endpoints = Box::pin(self.explain_rejections(&topic_data, &mut partitions)).await;
-        }
-        let has_record_errors = is_any_rejected && partitions.iter().any(|it| !it.record_errors.is_empty());
-        let throttle_time_ms = self.channel.charge(QuotaKind::Produce, bytes).max(self.channel.charge_time());
-        if acks == 0
-            && let Some(failed) = partitions.iter().find(|partition| partition.code != Code::None)
-        {
-            request.header.count(&self.channel.broker.counters, partitions.iter().map(|partition| partition.code));
-            // With `acks=0`, closing the connection is the only way to tell the client of a failure.
-            let text = format!("a Produce request with acks=0 has failed with {:?}", failed.code);
-            return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
-        }
-        let topics = topic_data.iter().map(|topic| (topic.name.echo().into(), topic.partition_data.len())).collect();
-        self.channel.pending_responses.push(Reply {
-            header: request.header,
-            started: now,
-            throttle_time_ms,
-            is_acks_zero: acks == 0,
-            topics,
-            partitions,
-            endpoints,
-            completed: 0,
-            _memory: memory,
-            unreserved_bytes,
-        });
-        if has_record_errors {
-            // The memory of record errors is not reserved from any budget. Wait until this response has left the queue,
-            // so that a connection holds at most one such response.
-            self.channel.drain().await?;
-            self.channel.pending_responses.restart_failure_window();
-        }
-        Ok(())
+        Ok(partitions)
     }
 
     /// Adds the invalid records or the current leader to each rejection. Returns the addresses of those leaders.
@@ -252,6 +322,7 @@ impl Connection {
         let mut hints = Hints::default();
         let mut errors_left = RECORD_ERRORS_MAX;
         let mut partitions = partitions.iter_mut();
+
         for topic in topics {
             // Using the unchecked name is safe here: a partition gets one of the codes below only after the client's
             // permission for its topic has been checked.
@@ -272,6 +343,7 @@ impl Connection {
                 }
             }
         }
+
         hints.into_endpoints()
     }
 
@@ -303,6 +375,13 @@ impl PendingProduces {
         self.failed_at = self.failed_at.map(|_| Instant::now());
     }
 
+    /// Accepts idempotent batches again if [`FAILURE_WINDOW`] has passed since the last failure.
+    fn expire_failure_window(&mut self, now: Instant) {
+        if self.failed_at.is_some_and(|failed| now >= failed + FAILURE_WINDOW) {
+            self.failed_at = None;
+        }
+    }
+
     fn push(&mut self, reply: Reply) {
         // Start replicating all partitions now. `poll_responses` awaits them one by one, so each partition's round trip
         // would otherwise begin only after the previous one had ended.
@@ -311,7 +390,7 @@ impl PendingProduces {
                 accepted.segment.start_writing();
             }
         }
-        self.unreserved_bytes += reply.unreserved_bytes;
+        self.unreserved_bytes += reply.memory.unreserved_bytes;
         self.queue.push_back(reply);
     }
 }
@@ -337,13 +416,14 @@ impl PendingResponses for PendingProduces {
                 }
                 reply.completed += 1;
             }
+
             if reply.is_acks_zero {
                 reply.header.count(&broker.counters, reply.partitions.iter().map(|partition| partition.code));
             } else {
                 reply.put(&broker.counters, out);
             }
             broker.counters.kafka.produce.observe(reply.started.elapsed());
-            self.unreserved_bytes -= reply.unreserved_bytes;
+            self.unreserved_bytes -= reply.memory.unreserved_bytes;
             self.queue.pop_front();
         }
         Poll::Ready(())
