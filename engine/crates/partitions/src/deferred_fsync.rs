@@ -135,7 +135,9 @@ async fn wait(log: &Arc<Log>, segments: Vec<(SegmentUid, Option<u64>)>) -> bool 
             }
             pending.retain(|uid, _| open(*uid).is_some());
             uids.retain(|uid| pending.contains_key(uid));
-            asked.extend((!uids.is_empty()).then(|| ask(node_id, uids, true)));
+            if !uids.is_empty() {
+                asked.push(ask(node_id, uids, true));
+            }
         }
         pending.is_empty()
     };

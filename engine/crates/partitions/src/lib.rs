@@ -332,7 +332,8 @@ impl Log {
     /// The check is reliable even after a pause: a lease is renewed only after the metadata that came with it is
     /// applied, so with a valid lease the local metadata shows who leads the segment.
     pub fn knows_high_watermark(&self, partition: &Partition) -> bool {
-        let (at, incarnation_id) = (partition.last_at(), self.context.metadata.incarnation_id());
+        let at = partition.last_at();
+        let incarnation_id = self.context.metadata.incarnation_id();
         let is_ours = |state: &State| {
             state.partition_by_id(at.uid.partition_id).is_some_and(|info| {
                 let last = info.last();

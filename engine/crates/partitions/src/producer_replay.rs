@@ -139,8 +139,10 @@ pub async fn committed_batches(
     if tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), partition.wait_writable()).await.is_err() {
         return Ok(None);
     }
+
     load(log, partition).await?;
     complete(log, partition).await?;
+
     let (open, base_offset, mut listed) = {
         let mut producers = partition.producers();
         let chain = partition.chain();
@@ -149,6 +151,7 @@ pub async fn committed_batches(
         (open, chain.last().base_offset, producers.batches(idle_max).collect::<Vec<_>>())
     };
     listed.sort_cold_by_key(|(offset, _)| *offset);
+
     if let Some((newest, _)) = listed.last().filter(|(newest, _)| *newest >= base_offset) {
         let committed =
             tokio::time::timeout(log.context.scaled(COMMIT_TIMEOUT), open.wait_committed(*newest - base_offset + 1));
@@ -203,12 +206,14 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
         let chain = partition.chain();
         (chain.opened(), matches!(chain.route(), Route::Node(_)))
     };
+
     if !follows
         || partition.producers().reaches(open)
         || !ends_with_idempotent_batch(log, partition, open.base_offset).await
     {
         return Ok(());
     }
+
     let recent = first_recent(log, partition);
     let may_lead = {
         let chain = partition.chain();
@@ -225,6 +230,7 @@ async fn read_ahead(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<(), Br
     if !may_lead {
         return Ok(());
     }
+
     // Finish even if this node becomes the leader meanwhile, since `load` continues from this state.
     read_sealed(log, partition, open.base_offset).await?;
     partition.producers().finish_reading(open.number - 1);
@@ -255,6 +261,7 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         // producers still retry. Start at 0, so that the loop below records the deletion in the table.
         if recent <= partition.offsets().log_start_offset { Offset::default() } else { recent }
     };
+
     let written_at = write_times(log, partition, offset.max(partition.offsets().log_start_offset), end);
     // The last segment whose summary was consulted.
     let mut consulted = None;
@@ -268,11 +275,13 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         if offset >= end {
             return Ok(());
         }
+
         if let Some((producers, next)) = unavailable_segment(log, partition, offset) {
             partition.producers().record_unread(offset, &producers);
             offset = next;
             continue;
         }
+
         let summarized = match from_metadata(log, partition, offset) {
             None => from_summary(log, partition, offset, &mut consulted).await,
             listed => listed,
@@ -281,7 +290,9 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
             Some(stretch) => stretch,
             None => from_records(log, partition, offset, end).await?,
         };
-        let (mut producers, mut added) = (partition.producers(), 0);
+
+        let mut producers = partition.producers();
+        let mut added = 0;
         if stretch.follows_loss {
             producers.record_loss();
         }
@@ -294,6 +305,7 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         }
         drop(producers);
         log.producer_budget.charge(added, &log.partitions);
+
         offset = stretch.end;
     }
 }
@@ -382,7 +394,8 @@ async fn from_records(
 /// The producer budget evicts the producers with the oldest times first. If replayed batches counted as written now,
 /// loading old producers from the log would evict the active ones.
 fn write_times(log: &Log, partition: &Partition, start: Offset, end: Offset) -> impl Fn(Offset) -> Instant + use<> {
-    let (now, now_ms) = (Instant::now(), now_ms());
+    let now = Instant::now();
+    let now_ms = now_ms();
     let [start_ms, end_ms] = [start, end].map(|offset| {
         let opened_at_ms = log.context.metadata.view(|state| {
             let segments = &state.partition_by_id(partition.id)?.segments;

@@ -39,7 +39,9 @@ const POSTPONE_MAX: Duration = Duration::from_secs(10);
 
 /// Starts the rollover of a segment that overruns its limit, once metadata writes are fast.
 pub(crate) fn start_when_fast(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Segment) {
-    let (log, partition, segment) = (Arc::clone(log), Arc::clone(partition), segment.clone());
+    let log = Arc::clone(log);
+    let partition = Arc::clone(partition);
+    let segment = segment.clone();
     tokio::spawn(async move {
         let _ = tokio::time::timeout(POSTPONE_MAX, wait_for_fast_metadata(&log, &segment)).await;
         start(&log, &partition, &segment, None);
@@ -66,13 +68,17 @@ pub fn start(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Segment, fail
     if !stop_assigning(log, partition, segment, failure) {
         return;
     }
+
     if let Some(error) = failure {
         tracing::error!(
             partition = %partition.name, segment = segment.spec().uid.number, %error,
             "a segment failed and is being sealed"
         );
     }
-    let (log, partition, segment) = (Arc::clone(log), Arc::clone(partition), segment.clone());
+
+    let log = Arc::clone(log);
+    let partition = Arc::clone(partition);
+    let segment = segment.clone();
     let failed = failure.is_some();
     tokio::spawn(async move {
         if failed {
@@ -126,7 +132,9 @@ pub async fn hand_over_to(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, NodeI
             });
         }
     }
-    let (mut drained, mut stuck) = (Vec::new(), Vec::new());
+
+    let mut drained = Vec::new();
+    let mut stuck = Vec::new();
     while let Some(closing) = closings.join_next().await {
         match closing {
             Ok(Ok(closing)) => drained.push(closing),
@@ -135,6 +143,7 @@ pub async fn hand_over_to(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, NodeI
             Err(_) => {}
         }
     }
+
     while !drained.is_empty() {
         let mut weight = 0;
         let excess = drained.iter().rposition(|(_, closing)| {
@@ -144,6 +153,7 @@ pub async fn hand_over_to(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, NodeI
         let some = drained.split_off(excess.map_or(0, |index| index + 1));
         propose(log, some).await;
     }
+
     begin_seal(log, stuck).await;
 }
 
@@ -180,6 +190,7 @@ async fn close(log: &Arc<Log>, partition: &Partition, segment: &Segment) -> Resu
     let is_stuck = led
         .as_ref()
         .is_some_and(|(_, leading)| leading.waiting(segment) >= Some(log.context.scaled(watchdog::STUCK_AFTER)));
+
     segment.close();
     let at = SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch };
     let count = drain(log, segment).await.ok_or(at)?;
@@ -188,10 +199,12 @@ async fn close(log: &Arc<Log>, partition: &Partition, segment: &Segment) -> Resu
     }
     #[cfg(feature = "sim")]
     segment.trace_step(walrus_common::sim::steps::Step::Close { count });
+
     // Stop the cursors before collecting their positions. A record that was delivered after the collection would be
     // delivered again by the next leader. If the next segment is already open, this call is late and must leave the
     // cursors running.
     partition.change(|chain| chain.cursors_here &= chain.last().number != at.uid.number);
+
     Ok(Closing {
         segment: at,
         count,

@@ -263,6 +263,7 @@ fn append_idempotent<E: From<Blocked>>(
     if producers.may_lack(&sequence) {
         return Err(Blocked::NotReady(NotReady::UnreadProducer).into());
     }
+
     let too_early = || {
         let text = "an earlier batch was rejected and must be retried first";
         Err(Blocked::Rejected(BrokerError::not_ready(text)).into())
@@ -285,6 +286,7 @@ fn append_idempotent<E: From<Blocked>>(
         Ok(status) => status,
         Err(rejection) => return Err(reject_if_leader(log, partition, rejection).into()),
     };
+
     match status {
         BatchStatus::Duplicate(offset) if offset < base_offset => {
             rules::check_sealed(log, partition, offset, target.min_replicas).map_err(Blocked::Rejected)?;
@@ -342,15 +344,20 @@ fn open_segment(log: &Arc<Log>, partition: &Arc<Partition>, acks_all: bool) -> R
         }
         (AppendState::Deleted, _) => return Err(Blocked::Deleted),
     };
-    let (base_offset, rules, replicas) = (last.base_offset, chain.rules, chain.replicas);
+
+    let base_offset = last.base_offset;
+    let rules = chain.rules;
+    let replicas = chain.replicas;
     let mirrored = last.mirrored;
     drop(chain);
+
     if mirrored != rules.is_mirror {
         // The mirror was promoted while this segment was being opened, so the segment is still marked as mirrored. Such
         // a segment may hold only copies. The reconciler has not rolled it over yet, so do that here.
         rollover::start(log, partition, &segment, None);
         return Err(Blocked::NotReady(NotReady::RollingOver));
     }
+
     let min_replicas = rules.min_replicas.filter(|_| acks_all).unwrap_or(0);
     rules::check_available(log, &segment, replicas, min_replicas)
         .inspect_err(|rejection| log.failed_for_some_writers(partition, rejection))?;
@@ -364,6 +371,7 @@ fn append_to(
     payload: Payload<'_>,
 ) -> Result<Accepted, Blocked> {
     let Target { segment, base_offset, rules, .. } = &target;
+
     if !log.context.lease.is_valid() {
         return Err(Blocked::NotReady(NotReady::NoLease));
     }
@@ -381,6 +389,7 @@ fn append_to(
     if rules.requires_keys && !matches!(payload, Payload::Batch { batch, .. } if batch.contents.has_keys) {
         return Err(rules::keyless(!matches!(payload, Payload::Batch { .. })).into());
     }
+
     let mut append_time_ms = None;
     let appended = match payload {
         Payload::Records(records, take) | Payload::Forwarded { records, take, .. } => {
@@ -407,6 +416,7 @@ fn append_to(
             segment.try_append_batch_with(batch, *base_offset, target.fsync)
         }
     };
+
     let appended = after_append(log, partition, segment, appended)?;
     partition.produced.add(appended.count, payload.bytes(appended.count));
     Ok(target.accepted(appended.first_index, appended.count, append_time_ms))

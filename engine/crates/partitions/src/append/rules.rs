@@ -67,14 +67,18 @@ pub(super) fn check_batch(rules: &AppendRules, batch: &RecordBatch<'_>, now_ms: 
         let text = format!("a record of {largest} bytes exceeds the topic's max.decompressed.message.bytes of {limit}");
         return Err(BrokerError::new(ErrorKind::InvalidRecord, text));
     }
+
     if rules.log_append_time {
         return Ok(());
     }
+
     let (from, to) = allowed_times(rules, now_ms);
-    let (earliest, latest) = (batch.contents.earliest_ms, batch.contents.latest_ms.max(batch.times.about_ms()));
+    let earliest = batch.contents.earliest_ms;
+    let latest = batch.contents.latest_ms.max(batch.times.about_ms());
     if earliest >= from && latest <= to {
         return Ok(());
     }
+
     let (time_ms, side) = if earliest < from { (earliest, "before") } else { (latest, "after") };
     let text =
         format!("timestamp {time_ms} exceeds message.timestamp.{side}.max.ms; the broker's clock is at {now_ms}");

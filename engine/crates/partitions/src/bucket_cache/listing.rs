@@ -101,7 +101,9 @@ async fn damaged_duplicates(
             Err(error) if error.is_damage() => false,
             Err(error) => return Err(error),
         };
-        damaged.extend((!is_intact).then(|| object.name()));
+        if !is_intact {
+            damaged.insert(object.name());
+        }
     }
     Ok(damaged)
 }

@@ -176,7 +176,8 @@ impl RemoteStorage {
             }
             read => read?,
         };
-        let (bytes, trailer) = (OVERHEAD_BYTES + trailer.memory_bytes(), Arc::new(trailer));
+        let bytes = OVERHEAD_BYTES + trailer.memory_bytes();
+        let trailer = Arc::new(trailer);
         self.trailers.lock().insert(key, Arc::clone(&trailer), bytes);
         Ok(trailer)
     }

@@ -30,7 +30,8 @@ impl AbortedSet {
 
     /// Returns true if a batch has records that a `read_committed` consumer gets.
     pub(super) fn has_committed_records(&self, header: &Header) -> bool {
-        let (id, offset) = (header.producer().id, offsets_of(header).start);
+        let id = header.producer().id;
+        let offset = offsets_of(header).start;
         let is_aborted =
             || self.0.range((id, Offset(0))..=(id, offset)).next_back().is_some_and(|(_, end)| offset < *end);
         header.visible_count() > 0 && !(header.is_transactional() && is_aborted())
@@ -71,7 +72,8 @@ pub(super) struct Mapped {
 impl Mapper {
     /// Creates a mapper for the records in `range`. `seed` must be unpredictable.
     pub(super) fn new(range: Range<Offset>, keys_max: usize, seed: u128) -> Self {
-        let (hasher, keys) = (SipHasher13::new_with_key(&seed.to_le_bytes()), KeyMap::new(keys_max));
+        let hasher = SipHasher13::new_with_key(&seed.to_le_bytes());
+        let keys = KeyMap::new(keys_max);
         Mapper { hasher, keys, range, irregular: None, has_tombstones: false, pending: Vec::new() }
     }
 
@@ -107,10 +109,13 @@ impl Mapper {
     /// If the batch cannot be decoded to its end, none of its keys is mapped. Otherwise a record that consumers cannot
     /// read would supersede an older one that they can.
     fn add_keys(&mut self, header: &Header, batch: &[u8], permit: &mut DecoderPermit) -> io::Result<bool> {
-        let (hasher, base_offset, mut has_null_keys) = (self.hasher, offsets_of(header).start, false);
+        let hasher = self.hasher;
+        let base_offset = offsets_of(header).start;
+        let mut has_null_keys = false;
         if header.visible_count() >= PENDING_MAX as u64 {
             for_each_key(header, batch, permit.decoder(), &hasher, |_| {})?;
         }
+
         self.pending.clear();
         for_each_key(header, batch, permit.decoder(), &hasher, |record| {
             let Some(key) = &record.key else {

@@ -46,13 +46,12 @@ pub(crate) struct Output {
 
 impl Output {
     pub(super) fn new(replicas: Replicas, base_offset: Offset) -> Self {
-        let (buffer, end) = (Vec::new(), base_offset);
         Output {
             replicas,
             base_offset,
-            buffer,
+            buffer: Vec::new(),
             open: None,
-            end,
+            end: base_offset,
             kafka_bytes: 0,
             file_bytes: DATA_START,
             holes: Holes::NONE,
@@ -174,9 +173,12 @@ impl Replicas {
     ) -> Result<(), BrokerError> {
         let mut calls = JoinSet::new();
         for node_id in std::mem::take(&mut self.nodes) {
-            let (log, request, batches) = (Arc::clone(&self.log), request.clone(), batches.clone());
+            let log = Arc::clone(&self.log);
+            let request = request.clone();
+            let batches = batches.clone();
             calls.spawn(async move { (node_id, ask_one(&log, node_id, &request, &batches).await) });
         }
+
         let mut cause = "the segment has too few replicas".to_owned();
         // A task is cancelled only when the runtime shuts down.
         while let Some(joined) = calls.join_next().await {
@@ -188,6 +190,7 @@ impl Replicas {
             }
         }
         self.nodes.sort_cold();
+
         if self.nodes.len() < self.quorum {
             let text = format!("failed to store segment {} on {} replicas; {cause}", self.spec.uid, self.quorum);
             return Err(BrokerError::new(ErrorKind::NotEnoughReplicas, text));

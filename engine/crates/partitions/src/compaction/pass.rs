@@ -37,7 +37,8 @@ const PRODUCER_IDLE_MAX: Duration = Duration::from_hours(24);
 /// Compacts a partition. Returns false if no pass is due after all, if this node no longer leads the partition, or if
 /// the pass has given way to a change of a replica set.
 pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &WallClock) -> Result<bool, BrokerError> {
-    let (log, began) = (&cleaner.log, Instant::now());
+    let log = &cleaner.log;
+    let began = Instant::now();
     let settled_end = last_stable::settled_end(log, partition).await?;
     // Check again with the settled end before taking the claim. An open transaction may hold the dirty segments back
     // for a long time, and each round would otherwise write a claim to the metadata only to find nothing to do.
@@ -58,7 +59,9 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let mut pass = Pass { cleaner, partition, claim };
     pass.confirm(&plan).await?;
     let mapped = pass.map(plan.dirty.clone()).await?;
-    let (end, keys, has_tombstones) = (mapped.range.end, mapped.keys.len(), mapped.has_tombstones);
+    let end = mapped.range.end;
+    let keys = mapped.keys.len();
+    let has_tombstones = mapped.has_tombstones;
     let inputs = plan::inputs_from(&pass.claim.info, Offset(0)).take_while(|input| input.offsets.start < end);
     let inputs: Vec<Input> = inputs.collect();
     let input_bytes: u64 = inputs.iter().map(|input| input.bytes).sum();
@@ -79,8 +82,11 @@ pub(super) async fn run(cleaner: &Cleaner, partition: &Arc<Partition>, clock: &W
     let before = &pass.claim.info.compaction.cleaned;
     let cleaned = plan::cleaned_after(before, plan.expired_end, Cleaned { end, at_ms }, has_tombstones);
     pass.claim.finish(end, cleaned).await?;
-    let (reason, elapsed) = (plan.reason, began.elapsed());
-    tracing::info!(partition = %partition.name, ?reason, %end, keys, input_bytes, output_bytes, ?elapsed, "compacted");
+    let elapsed = began.elapsed();
+    tracing::info!(
+        partition = %partition.name, reason = ?plan.reason, %end, keys, input_bytes, output_bytes, ?elapsed,
+        "compacted"
+    );
     Ok(true)
 }
 
@@ -114,11 +120,14 @@ impl Pass<'_> {
         let seed = random::random_u128().map_err(|error| internal("failed to seed the key map", &error))?;
         let mut mapper = Mapper::new(dirty.clone(), KEYS_MAX, seed);
         let inputs: Vec<Input> = plan::inputs_from(&self.claim.info, dirty.start).collect();
+
         for input in inputs {
-            let (mut offset, end) = (self.after_gap(self.undeleted(&input).max(dirty.start)), input.offsets.end);
+            let mut offset = self.after_gap(self.undeleted(&input).max(dirty.start));
+            let end = input.offsets.end;
             if offset >= mapper.end() {
                 break;
             }
+
             let aborted = self.aborted(offset..end).await?;
             while offset < end.min(mapper.end()) {
                 let read = self.read(offset..end).await?;
@@ -128,6 +137,7 @@ impl Pass<'_> {
                 offset = self.after_gap(read.next_offset);
             }
         }
+
         Ok(exec::block_in_place(|| mapper.finish()))
     }
 
@@ -139,19 +149,25 @@ impl Pass<'_> {
         if injected_bugs::is_on(Bug::SwappedNewestFirst) {
             inputs.reverse();
         }
-        let (mut inputs, mut output_bytes) = (inputs.into_iter().peekable(), 0);
+
+        let mut inputs = inputs.into_iter().peekable();
+        let mut output_bytes = 0;
         while let Some(mut input) = inputs.next() {
             // Skip a segment whose records have all been deleted since the pass began.
             if self.undeleted(&input) == input.offsets.end {
                 continue;
             }
-            let (mut output, mut input_bytes) = (self.claim.open_output(input.number).await?, 0);
+
+            let mut output = self.claim.open_output(input.number).await?;
+            let mut input_bytes = 0;
             rewriter.begin(input.offsets.start);
             let opened_at_ms = input.opened_at_ms;
             loop {
                 self.copy(&input, &mut rewriter, &mut output).await?;
                 input_bytes += input.bytes;
-                let (end, bytes) = (input.offsets.end, output.bytes() + rewriter.out.len() as u64);
+
+                let end = input.offsets.end;
+                let bytes = output.bytes() + rewriter.out.len() as u64;
                 let may_merge = |next: &Input| {
                     plan::may_merge(&self.claim.config, opened_at_ms, end, bytes, next)
                         && self.cleaner.has_space_to_merge(bytes + next.bytes)
@@ -161,11 +177,13 @@ impl Pass<'_> {
                     None => break,
                 }
             }
+
             rewriter.fill_to(input.offsets.end);
             self.write(&mut rewriter, &mut output).await?;
             output_bytes += record_bytes(self.claim.swap(output).await?);
             self.cleaner.counts.lock().input_bytes += input_bytes;
         }
+
         if let Some(offset) = rewriter.first_undecodable {
             let partition = &self.partition.name;
             tracing::warn!(%partition, %offset, "failed to decode a batch; keeping it and all later tombstones");
@@ -175,8 +193,10 @@ impl Pass<'_> {
 
     /// Appends what remains of a segment to the output.
     async fn copy(&self, input: &Input, rewriter: &mut Rewriter, output: &mut Output) -> Result<(), BrokerError> {
-        let (start, end) = (self.undeleted(input), input.offsets.end);
+        let start = self.undeleted(input);
+        let end = input.offsets.end;
         let aborted = self.aborted(start..end).await?;
+
         let mut offset = self.after_gap(rewriter.first_needed(start));
         while offset < end {
             let read = self.read(offset..end).await?;

@@ -138,7 +138,9 @@ pub(super) fn cleaned_after(
     // expire.
     let redated = |earlier: &Cleaned| Cleaned { end: earlier.end, at_ms: earlier.at_ms.min(pass.at_ms) };
     let mut cleaned: Vec<Cleaned> = before.iter().filter(|earlier| earlier.end > expired_end).map(redated).collect();
-    cleaned.extend(has_tombstones.then_some(pass));
+    if has_tombstones {
+        cleaned.push(pass);
+    }
     if cleaned.len() > CLEANED_MAX {
         // The list is too long, so remove the entry whose neighbours are closest in time. Its tombstones then expire
         // with the next entry, which is later. The oldest entry is never removed. Otherwise frequent passes could keep

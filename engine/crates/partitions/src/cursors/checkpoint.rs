@@ -45,6 +45,7 @@ async fn complete_commit(node: &NodeCursors, partition: &Partition, pending: Vec
         if position.at.generation != sent.cursor.generation {
             continue;
         }
+
         if committed {
             position.uncommitted_since = position.unsent_since;
             if position.unsent_since.is_none() {
@@ -62,6 +63,7 @@ async fn complete_commit(node: &NodeCursors, partition: &Partition, pending: Vec
             }
         }
     }
+
     if again
         && let Some(partition) = node.log.partitions().get(&partition.name).filter(|found| found.id == partition.id)
     {
@@ -137,7 +139,8 @@ pub async fn commit_moved(node: &Arc<NodeCursors>) {
 /// Splits keyed lists into chunks of at most `most` items in total, preserving their order.
 fn cut<P: Clone, T>(lists: Vec<(P, Vec<T>)>, most: usize) -> Vec<Vec<(P, Vec<T>)>> {
     let mut portions = Vec::new();
-    let (mut portion, mut remaining) = (Vec::new(), most);
+    let mut portion = Vec::new();
+    let mut remaining = most;
     for (key, mut items) in lists {
         while !items.is_empty() {
             let rest = items.split_off(items.len().min(remaining));
@@ -150,6 +153,7 @@ fn cut<P: Clone, T>(lists: Vec<(P, Vec<T>)>, most: usize) -> Vec<Vec<(P, Vec<T>)
             }
         }
     }
+
     if !portion.is_empty() {
         portions.push(portion);
     }

@@ -120,15 +120,18 @@ async fn expire(
     before: &HashSet<(PartitionId, String)>,
     still_unused: &mut HashSet<(PartitionId, String)>,
 ) -> Result<(), JobError> {
-    let (cursors, segment) = (partition.cursors(), partition.last_at());
+    let cursors = partition.cursors();
+    let segment = partition.last_at();
     let plan = log.context().metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
         Some(plan(&info.cursors, |group| cursors.used_ms(group), now_ms, log.context().config.group_retention_ms))
     });
     let Some(Plan { used, unused }) = plan else { return Ok(()) };
+
     let (expired, fresh): (Vec<CursorMove>, Vec<CursorMove>) =
         unused.into_iter().partition(|unused| before.contains(&(partition.id, unused.group.clone())));
     still_unused.extend(fresh.into_iter().map(|fresh| (partition.id, fresh.group)));
+
     let updates = used.chunks(MOVES_MAX).map(|used| {
         let commits = vec![CursorCommit { segment, moves: used.to_vec() }];
         Command::CommitCursors { commits }
@@ -137,6 +140,7 @@ async fn expire(
     for command in updates.chain(deletions) {
         log.context().metadata.propose(command).await?;
     }
+
     if !expired.is_empty() {
         tracing::info!(partition = %partition.name, groups = expired.len(), "deleted expired cursors");
         cursors.forget_unused(&log.context().metadata, partition.id);

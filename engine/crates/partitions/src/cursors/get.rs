@@ -90,6 +90,7 @@ pub async fn next(
     let cursors = partition.cursors();
     let cursor = node.cursor(&cursors, partition, group)?;
     let deadline = Instant::now() + commit_wait(node);
+
     loop {
         let mut committed = std::pin::pin!(node.committer.committed.notified());
         committed.as_mut().enable();
@@ -107,6 +108,7 @@ pub async fn next(
             }
             Turn::Stale => {}
         }
+
         if tokio::time::timeout_at(deadline, committed).await.is_err() {
             let text = "the cursor's position is not committed yet; try again";
             return Err(BrokerError::not_ready(text).into());
@@ -133,7 +135,8 @@ async fn take_turn(
     reply_bytes_max: usize,
     deadline: Instant,
 ) -> Result<Turn, CursorError> {
-    let (mut reading, mut read) = (None, None);
+    let mut reading = None;
+    let mut read = None;
     loop {
         let mut position = cursor.position.lock().await;
         // This check runs again after each read. An empty read means that there are no more records only if this node
@@ -144,6 +147,7 @@ async fn take_turn(
         if position.is_stale() {
             return Ok(Turn::Stale);
         }
+
         let is_new = position.ahead.is_empty();
         if is_new {
             if reading.is_none() {
@@ -154,6 +158,7 @@ async fn take_turn(
                 reading = Some(turn.map_err(waits)?);
                 continue;
             }
+
             let from = (position.at.offset, position.at.generation);
             // Discard the result if a `SEEK` moved the cursor during the read.
             let Some((_, found)) = read.take().filter(|(read_from, _)| *read_from == from) else {
@@ -166,6 +171,7 @@ async fn take_turn(
                 partition.activity().notify(Watcher::CursorExpiry);
                 return Ok(Turn::Nothing { may_be_new: position.at.offset == Offset::default() });
             };
+
             position.at.offset = found.first_offset();
             if found.count == 0 {
                 // The read has only skipped aborted or compacted records. Commit the new position anyway, so that those
@@ -179,6 +185,7 @@ async fn take_turn(
             }
             position.ahead = ReadAhead::new(found.buffers().cloned().collect());
         }
+
         return deliver(node, partition, &mut position, reply_bytes_max, is_new);
     }
 }
@@ -228,11 +235,13 @@ pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, t
         SeekTo::Time(ms) => first_since(&node.log, partition, i64::try_from(ms).unwrap_or(i64::MAX)).await?,
         _ => None,
     };
+
     let cursor = node.cursor(&cursors, partition, group)?;
     let mut position = cursor.position.lock().await;
     if !owns(node, partition, &cursors) {
         return Err(CursorError::NotHere);
     }
+
     let Offsets { log_start_offset, high_watermark, .. } = partition.offsets();
     let offset = match to {
         SeekTo::First => log_start_offset,
@@ -243,6 +252,7 @@ pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, t
     if !(log_start_offset..=high_watermark).contains(&offset) {
         return Err(BrokerError::out_of_range(log_start_offset, high_watermark).into());
     }
+
     let generation = position.at.generation;
     let command = Command::Seek { segment: partition.last_at(), group: group.to_owned(), generation, offset };
     match node.log.context().metadata.propose(command).await {
@@ -259,6 +269,7 @@ pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, t
             return Err(BrokerError::from(error).into());
         }
     }
+
     *position = Position::at(CursorInfo { offset, generation: generation + 1, used_ms: now_ms() });
     partition.activity().notify(Watcher::CursorExpiry);
     Ok(())
@@ -278,6 +289,7 @@ pub async fn delete_group(node: &NodeCursors, partition: &Partition, group: &str
             };
             return Err(if owns(node, partition, &cursors) { unknown().into() } else { CursorError::NotHere });
         };
+
         // The lock stops deliveries, but a commit in flight can still change the metadata.
         let mut position = cursor.position.lock().await;
         if !owns(node, partition, &cursors) {
@@ -285,24 +297,26 @@ pub async fn delete_group(node: &NodeCursors, partition: &Partition, group: &str
         }
         let (known, is_new) =
             in_metadata(&node.log.context().metadata, partition.id, group).ok_or(CursorError::NotHere)?;
+
         tracing::info!(partition = %partition.name, ?group, "deleting a group's cursor at a client's request");
         let deleted = vec![CursorMove { group: group.to_owned(), cursor: known }];
         let command = Command::DeleteGroups { segment: partition.last_at(), groups: deleted };
-        if !is_new
+        let is_deleted = !is_new
             && node.log.context().metadata.propose(command).await.map_err(BrokerError::from)?
-                == Outcome::Applied(vec![true])
-        {
+                == Outcome::Applied(vec![true]);
+        if is_deleted {
             *position =
                 Position::at(in_metadata(&node.log.context().metadata, partition.id, group).unwrap_or_default().0);
-            drop(position);
-            drop(cursor);
-            cursors.forget_new(&node.log.context().metadata, partition.id, group);
-            return Ok(());
         }
+
         drop(position);
         drop(cursor);
         // A cursor that has never moved exists only in memory.
         cursors.forget_new(&node.log.context().metadata, partition.id, group);
+        if is_deleted {
+            return Ok(());
+        }
+
         if Instant::now() >= deadline {
             let text = "the group is in use; stop its readers or try again";
             return Err(BrokerError::not_ready(text).into());
@@ -327,7 +341,9 @@ fn deliver(
         position.ahead = ReadAhead::default();
         return Err(CursorError::TooLarge { bytes });
     }
-    let (offset, record) = (position.at.offset, position.take_ahead());
+
+    let offset = position.at.offset;
+    let record = position.take_ahead();
     if fresh {
         position.ahead.keep(&node.read_ahead.share(partition.config().owner.as_deref()));
     }

@@ -110,10 +110,12 @@ impl Failures {
     }
 
     fn record_named(&self, id: PartitionId, name: &Arc<str>, attempt: Attempt, error: &dyn Display) {
-        let (key, now) = (attempt.key(id), Instant::now());
+        let key = attempt.key(id);
+        let now = Instant::now();
         let mut all = self.0.lock();
         let of_kind = all.entry(key.0).or_default();
         let is_full = of_kind.len() >= FAILURES_MAX;
+
         match of_kind.get_mut(&key) {
             Some(failure) if failure.attempt == attempt => {
                 failure.last_at = now;
@@ -133,6 +135,7 @@ impl Failures {
             None if is_full => return,
             None => {}
         }
+
         let partition = Arc::clone(name);
         of_kind.insert(key, Failure { partition, attempt, first_at: now, last_at: now, checked_at: now, error: None });
     }
@@ -164,7 +167,9 @@ impl Failures {
             let mut lasting = of_kind.iter().filter_map(|(key, failure)| failure.report(key));
             reported.extend(lasting.by_ref().take(NAMED_MAX));
             let others = lasting.count() as u64;
-            reported.extend((others > 0).then(|| FailingRequest::unnamed(*kind, others)));
+            if others > 0 {
+                reported.push(FailingRequest::unnamed(*kind, others));
+            }
         }
         reported
     }

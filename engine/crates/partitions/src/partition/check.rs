@@ -49,7 +49,8 @@ impl Chain {
         self.check_segment(id, self.last().number);
         assert!(self.last().sealed_count.is_none(), "partition {id}: the last segment is sealed");
 
-        let (old, new) = (&before.progress, self.progress());
+        let old = &before.progress;
+        let new = self.progress();
         let is_later = new.last >= old.last
             && new.base_offset >= old.base_offset
             && new.swaps >= old.swaps
@@ -77,7 +78,8 @@ impl Chain {
             assert_eq!(replica.spec().uid, entry.uid(id), "a segment has the replica of another file");
         }
         for later in index.max(1)..self.segments.len().min(index + 2) {
-            let (earlier, later) = (&self.segments[later - 1], &self.segments[later]);
+            let earlier = &self.segments[later - 1];
+            let later = &self.segments[later];
             let pair = (id, earlier.number, later.number);
             assert!(earlier.number < later.number, "segments are out of order: {pair:?}");
             assert!(earlier.sealed_count.is_some(), "an unsealed segment has a successor: {pair:?}");

@@ -79,6 +79,23 @@ impl Partition {
             sealed_count: None,
             segment: None,
         };
+        let chain = Chain {
+            segments: VecDeque::from([entry]),
+            evicted: Evicted::of(info),
+            gaps: Vec::new(),
+            log_start_offset: info.first_offset(),
+            writing: AppendState::RollingOver,
+            cursors_here: false,
+            waits_for_disk: false,
+            rules: config.effective_rules(),
+            replicas: 0,
+            rollover_since: None,
+            transactions: None,
+            losses: 0,
+            swaps: 0,
+            output: None,
+        };
+
         Partition {
             id: info.id,
             name: info.name().into(),
@@ -93,22 +110,7 @@ impl Partition {
             produced: Traffic::default(),
             consumed: Traffic::default(),
             activity: activities.register(info.id),
-            chain: RwLock::new(Chain {
-                segments: VecDeque::from([entry]),
-                evicted: Evicted::of(info),
-                gaps: Vec::new(),
-                log_start_offset: info.first_offset(),
-                writing: AppendState::RollingOver,
-                cursors_here: false,
-                waits_for_disk: false,
-                rules: config.effective_rules(),
-                replicas: 0,
-                rollover_since: None,
-                transactions: None,
-                losses: 0,
-                swaps: 0,
-                output: None,
-            }),
+            chain: RwLock::new(chain),
             chain_changes: AtomicU64::new(0),
             changed: Notify::new(),
         }

@@ -34,8 +34,12 @@ pub(crate) struct ProducerBudget {
 impl ProducerBudget {
     /// Creates a budget of `bytes`.
     pub(crate) fn new(bytes: usize) -> Self {
-        let (charged, evicted) = (AtomicUsize::new(0), AtomicU64::new(0));
-        ProducerBudget { producers_max: bytes / PRODUCER_BYTES, charged, evicting: Mutex::default(), evicted }
+        ProducerBudget {
+            producers_max: bytes / PRODUCER_BYTES,
+            charged: AtomicUsize::new(0),
+            evicting: Mutex::default(),
+            evicted: AtomicU64::new(0),
+        }
     }
 
     /// Accounts for producers that were added to a table, and evicts if needed. The caller must not hold a table's
@@ -58,11 +62,13 @@ impl ProducerBudget {
         if charged <= self.producers_max {
             return;
         }
+
         let partitions = partitions.all();
         let mut by_user = BTreeMap::<_, Vec<Instant>>::new();
         for partition in &partitions {
             partition.producers().last_used().for_each(|(user, used)| by_user.entry(user).or_default().push(used));
         }
+
         let kept = kept_per_user(by_user.values().map(Vec::len).collect(), self.producers_max / 4 * 3);
         let now = Instant::now();
         let mut cutoffs = BTreeMap::new();
@@ -73,12 +79,14 @@ impl ProducerBudget {
             let recent = used.iter().filter(|used| **used <= cutoff && now < **used + RETRY_WINDOW);
             self.evicted.fetch_add(recent.count() as u64, Ordering::Relaxed);
         }
+
         partitions.iter().for_each(|partition| partition.producers().evict(&cutoffs));
         if charged >= RELEASE_PRODUCERS_MIN {
             // Return the freed memory to the operating system. The allocator has one arena per thread, and each arena
             // keeps what was freed in it, so over time each could grow to the size of all tables.
             release_free_pages();
         }
+
         // Producers added during the scan may be counted twice, but are never missed.
         self.charged
             .fetch_add(partitions.iter().map(|partition| partition.producers().count()).sum(), Ordering::Relaxed);

@@ -98,7 +98,8 @@ impl Producer {
         }
         if usize::from(self.len) == BATCHES_MAX {
             self.batches.rotate_left(1);
-            (self.len, self.is_truncated) = (self.len - 1, false);
+            self.len -= 1;
+            self.is_truncated = false;
         }
         self.batches[usize::from(self.len)] = batch;
         self.len += 1;
@@ -188,17 +189,20 @@ impl Producers {
 
     /// Marks the table as valid for segment `number`.
     pub(crate) fn finish_reading(&mut self, number: u64) {
-        (self.current, self.skipped_deleted) = (Some(number), false);
+        self.current = Some(number);
+        self.skipped_deleted = false;
     }
 
     /// Classifies a batch as new or duplicate. Fails on a sequence gap or an outdated producer epoch.
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(crate) fn classify(&self, sequence: &ProducerSequence) -> Result<BatchStatus, BrokerError> {
         let gap = |due: i32| {
-            let (id, first) = (sequence.producer_id, sequence.first);
+            let id = sequence.producer_id;
+            let first = sequence.first;
             let text = format!("producer {id} sent sequence number {first}, but {due} was expected");
             Err(BrokerError::new(ErrorKind::OutOfOrderSequence, text))
         };
+
         let Some(producer) = self.by_id.get(&sequence.producer_id) else { return Ok(BatchStatus::New) };
         if sequence.epoch < producer.epoch {
             return Err(BrokerError::new(ErrorKind::InvalidProducerEpoch, "the producer was fenced by a newer epoch"));
@@ -207,11 +211,14 @@ impl Producers {
             // The first batches of the new epoch may have been lost.
             return if sequence.first == 0 || producer.may_skip { Ok(BatchStatus::New) } else { gap(0) };
         }
+
         let batches = producer.batches();
         if let Some(known) = batches.iter().find(|known| (known.first, known.last) == (sequence.first, sequence.last)) {
             return Ok(BatchStatus::Duplicate(known.offset));
         }
-        let (oldest, newest) = (batches[0], batches[batches.len() - 1]);
+
+        let oldest = batches[0];
+        let newest = batches[batches.len() - 1];
         let due = newest.last.checked_add(1).unwrap_or(0);
         if sequence.first == due || producer.may_skip && precedes(due, sequence.first) {
             Ok(BatchStatus::New)

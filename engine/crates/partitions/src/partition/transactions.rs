@@ -98,7 +98,8 @@ impl TransactionState {
 
     /// Returns the transactions that are open at the start of the last segment, or `None` if they must be loaded.
     pub(crate) fn inherited(&self, chain: &Chain) -> Option<Arc<OpenTransactions>> {
-        let (id, mut inherited) = (chain.id(), self.inherited.lock());
+        let id = chain.id();
+        let mut inherited = self.inherited.lock();
         if inherited.as_ref().is_none_or(|(known, _)| *known != id) {
             let is_stable = id.start? >= chain.last().base_offset;
             *inherited = is_stable.then(|| (id, Arc::default()));
@@ -115,7 +116,9 @@ impl TransactionState {
     /// call for this offset.
     pub(crate) fn stalled_for(&self, stable: Offset) -> Duration {
         let mut stalled = self.stalled.lock();
-        stalled.take_if(|(offset, _)| *offset != stable);
+        if stalled.is_some_and(|(offset, _)| offset != stable) {
+            *stalled = None;
+        }
         stalled.get_or_insert_with(|| (stable, Instant::now())).1.elapsed()
     }
 }

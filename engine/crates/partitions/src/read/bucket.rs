@@ -42,6 +42,7 @@ pub(super) fn read<'a>(
     Box::pin(async move {
         let chunks = storage(log).map_err(SourceError::Rejected)?.chunks();
         let deadline = Instant::now() + READ_TIMEOUT;
+
         loop {
             // Read the change counter before the lookup. Otherwise the load could finish between the lookup and the wait,
             // and this reader would wait for a change that has already happened.
@@ -53,6 +54,7 @@ pub(super) fn read<'a>(
             if request.max_records == 0 {
                 return Ok(Records::none(offset));
             }
+
             match chunks.find((partition.id, offset), request.max_bytes) {
                 Lookup::Ready(chunk) => match read_chunk(log, partition, chunk, offset, request).await? {
                     Some(records) => return Ok(records),
@@ -63,12 +65,14 @@ pub(super) fn read<'a>(
                 Lookup::Missing(wanted) => spawn_load(log, partition, wanted, Need::Now),
                 Lookup::Loading => {}
             }
+
             if request.reader.is_kafka_consumer() {
                 return Ok(Records::none(request.offset));
             }
             let changed = partition.wait_for(|_| (partition.chain_changes() != changes).then_some(()));
             timeout_at(deadline, changed).await.map_err(|_| SourceError::Rejected(timed_out()))?;
         }
+
         let mut offset = request.offset;
         if injected_bugs::is_on(Bug::BucketErrorSkips) {
             offset = offset.max(partition.chain().segments[0].base_offset);
@@ -113,12 +117,15 @@ fn copy_records(
 ) -> Result<Records, SourceError> {
     let from = offset - chunk.base_offset;
     let batches = chunk.extent.read(&chunk.bytes, from, request.max_records, request.max_bytes).unwrap_or_default();
+
     let mut copy = pool::take(batches.iter().map(|batch| batch.records.len()).sum());
     let mut rest = copy.as_mut();
     for batch in &batches {
         rest.split_off_mut(..batch.records.len()).expect("has room for all").copy_from_slice(&batch.records);
     }
-    let (mut copy, mut read) = (copy.freeze(), Records::none(offset));
+
+    let mut copy = copy.freeze();
+    let mut read = Records::none(offset);
     for batch in batches {
         let batch = ReadBatch { records: copy.split_to(batch.records.len()), ..batch };
         match read.add(batch.into(), chunk.base_offset, request, decoder) {

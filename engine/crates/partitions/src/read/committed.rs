@@ -43,6 +43,7 @@ pub(super) async fn read(
         if partition.has_swapped_since(swaps) {
             continue;
         }
+
         let Batches { mut records, outcomes, last_stable_offset } = found?;
         let mut aborted = Vec::new();
         match (outcomes, request.format) {
@@ -71,6 +72,7 @@ pub(super) async fn read(
                 records = values?;
             }
         }
+
         return Ok(ReadResult { records, offsets: partition.offsets(), last_stable_offset, aborted });
     }
 }
@@ -112,16 +114,19 @@ async fn read_batches(
             ReadRequest { max_records: request.max_records.min(stable_records), ..request }
         }
     };
+
     let records = read_sources(log, partition, stored).await?;
     if records.count == 0 {
         return Ok(Batches { records, outcomes: None, last_stable_offset: stable });
     }
+
     // The records are transactional, but this node's chain does not show that yet: another node served the read and
     // skipped a gap, into a segment that this node has not learned of. Their outcomes cannot be looked up here, so make
     // the reader retry.
     if !partition.is_transactional() {
         return Err(SourceError::Rejected(BrokerError::no_leader()));
     }
+
     let offsets = records.first_offset().max(request.offset)..records.next_offset;
     let outcomes = outcomes(log, partition, offsets).await.map_err(SourceError::Rejected)?;
     Ok(Batches { records, outcomes: Some(outcomes), last_stable_offset: stable })
@@ -139,12 +144,14 @@ fn convert(
         let is_aborted = || outcomes.is_aborted(header.producer().id, base.max(request.offset));
         header.is_control() || header.is_transactional() && is_aborted()
     };
+
     let mut read = Records::none(request.offset);
     for (header, batch) in stored.buffers().map(Bytes::as_ref).flat_map(kafka::batches) {
         let base = Offset(header.base_offset as u64);
         if base.max(request.offset) >= outcomes.stable_end || read.count >= request.max_records {
             break;
         }
+
         if is_hidden(&header, base) {
             if read.count > 0 {
                 break;
@@ -152,6 +159,7 @@ fn convert(
             read.next_offset = base + header.span();
             continue;
         }
+
         match read.add_payloads(batch, base..base + header.span(), request, decoder) {
             Ok(true) => {}
             Err(error) if read.count == 0 => return Err(error),

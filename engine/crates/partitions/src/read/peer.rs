@@ -74,16 +74,19 @@ async fn read_sealed(
 ) -> Result<Option<Records>, SourceError> {
     let _turn = turns::take(Queue::RemoteReads).await;
     let _slot = log.reads.remote.acquire().await;
+
     let index = *log.context.metadata.applied().borrow();
     let ReadRequest { offset, max_records, max_bytes, reply_bytes_max, format, .. } = request;
     let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, format };
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index, swaps };
+
     let mut to_ask = replicas.to_vec();
     // This node comes last. It can help only if the replica has just moved here.
     to_ask.sort_cold_by_key(|node_id| {
         let is_distant = log.distance_to_node(*node_id) != Distance::SameRack;
         (*node_id == log.context.config.node_id, log.is_unresponsive(*node_id), is_distant)
     });
+
     // The second pass retries the slow nodes without the short timeout.
     for timeout in [FIRST_READ_TIMEOUT, Duration::MAX] {
         for node_id in std::mem::take(&mut to_ask) {
@@ -139,9 +142,11 @@ pub fn summary_anywhere<'a>(
             summary.cut(count);
             if needs == Needs::Producers && summary.producer_batches().is_none() { Summary::default() } else { summary }
         };
+
         let mut best = usable(partition.summary(uid).await);
         let index = *log.context.metadata.applied().borrow();
         let mut has_source = partition.segment(uid).is_some();
+
         // The first pass asks only responsive nodes, with a short timeout. The second waits for slow nodes, but only if no
         // replica has been found. Otherwise the caller can read the records from that replica instead of waiting for a
         // summary.
@@ -150,7 +155,9 @@ pub fn summary_anywhere<'a>(
                 if best.end() == count || if may_wait { has_source } else { log.is_unresponsive(node_id) } {
                     continue;
                 }
-                let (nothing, timeout) = (Bytes::new(), if may_wait { Duration::MAX } else { FIRST_READ_TIMEOUT });
+
+                let nothing = Bytes::new();
+                let timeout = if may_wait { Duration::MAX } else { FIRST_READ_TIMEOUT };
                 let asked = call(log, node_id, ReplicaRequest::Summary { uid, index }, &nothing);
                 match tokio::time::timeout(timeout, asked).await {
                     Ok(Ok((ReplicaResponse::Summary, encoded))) => {
@@ -165,6 +172,7 @@ pub fn summary_anywhere<'a>(
                 }
             }
         }
+
         if best.end() < count
             && let Some(summary) = bucket::summary(log, partition, uid).await
         {

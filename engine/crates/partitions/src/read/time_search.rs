@@ -153,8 +153,10 @@ impl<'a> Search<'a> {
         times: RangeInclusive<i64>,
         high_watermark: Offset,
     ) -> Self {
-        let (candidates, permit) = (BinaryHeap::new(), DecoderPermit::default());
+        let candidates = BinaryHeap::new();
+        let permit = DecoderPermit::default();
         let mut search = Search { log, partition, times, candidates, evicted: None, best: None, permit };
+
         log.context.metadata.view(|state| {
             let Some(info) = state.partition_by_id(partition.id) else { return };
             if let Some(evicted) = info.evicted() {
@@ -169,6 +171,7 @@ impl<'a> Search<'a> {
                 search.add(segment.base_offset..end, segment.time_bound_ms(), Kind::Segment(segment.uid(info.id)));
             }
         });
+
         search
     }
 

@@ -97,6 +97,7 @@ pub(crate) async fn serve(
         forget_at: FORGET_AT_MIN,
     };
     let outbox = Arc::clone(&incoming.outbox);
+
     let mut input = ReceiveBuffer::new();
     let mut bytes_since_yield = 0;
     // The time of the first read that ended within the current frame. A frame that is still incomplete after
@@ -108,7 +109,10 @@ pub(crate) async fn serve(
             bytes_since_yield = 0;
             tokio::task::yield_now().await;
         }
-        incoming.throttled.take_if(|segment| !segment.is_throttled(Role::Follower));
+
+        if incoming.throttled.as_ref().is_some_and(|segment| !segment.is_throttled(Role::Follower)) {
+            incoming.throttled = None;
+        }
         tokio::select! {
             ready = stream.readable(), if incoming.throttled.is_none() => {
                 ready?;
@@ -132,6 +136,7 @@ pub(crate) async fn serve(
             () = outbox.wake.notified() => {}
             () = tokio::time::sleep(IDLE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
         }
+
         incoming.acknowledge();
         if !incoming.out.is_empty() {
             stream.send(&incoming.out).await?;
@@ -184,6 +189,7 @@ impl ReplicaSession<'_> {
             self.reject(at, Epoch::NONE);
             return;
         }
+
         let replicas = Arc::clone(self.replicas);
         let opened = exec::spawn_blocking(move || {
             let replica = replicas.open_in_chain(spec)?;
@@ -196,10 +202,12 @@ impl ReplicaSession<'_> {
             // retry.
             return Message::Later { at }.encode(&mut self.out);
         };
+
         let fence_epoch = replica.segment.fence_epoch();
         if fence_epoch > at.epoch {
             return self.reject(at, fence_epoch);
         }
+
         replica.reports.connect(at, &self.outbox, self.stream);
         let next = replica.segment.next_index();
         if open.from != Some(next) {
@@ -210,6 +218,7 @@ impl ReplicaSession<'_> {
             // so that the records that this replica already holds still count towards the quorum.
             return Message::Later { at }.encode(&mut self.out);
         }
+
         if self.following.len() >= self.forget_at {
             self.following.retain(|_, following| following.replica.segment.sealed_count().is_none());
             self.forget_at = (2 * self.following.len()).max(FORGET_AT_MIN);
@@ -223,9 +232,11 @@ impl ReplicaSession<'_> {
             return Ok(());
         }
         self.register_replicas(at.uid).await?;
+
         loop {
             let Some(following) = self.following.get_mut(&at.uid) else { return Ok(()) };
             assert!(following.registration == Registration::Done, "invariant 3: replica {} is unregistered", at.uid);
+
             let segment = &following.replica.segment;
             match segment.append_batches_with(at.epoch, batches, fsync) {
                 Ok(()) => {
@@ -321,7 +332,8 @@ impl ReplicaSession<'_> {
         if self.complete.is_empty() {
             return;
         }
-        let (store, complete) = (self.replicas.store.clone(), std::mem::take(&mut self.complete));
+        let store = self.replicas.store.clone();
+        let complete = std::mem::take(&mut self.complete);
         if let Ok(Err(error)) = exec::spawn_blocking(move || store.clear_suspect(&complete)).await {
             tracing::warn!(%error, "failed to clear the suspect flags of replicas");
         }

@@ -127,63 +127,74 @@ impl LocalReplicas {
         let entry = Arc::clone(
             self.by_uid.lock().entry(spec.uid).or_insert_with(|| Arc::new(Entry { opened: OnceLock::new() })),
         );
+
         // Open outside the lock, so that scanning a large file does not block other segments.
-        let opened = entry.opened.get_or_init(|| {
-            let reports = Arc::new(Reports::default());
-            let open = || self.store.open_replica(spec, Arc::<Reports>::clone(&reports));
-            let (segment, recovered) = match open() {
-                Err(_) if self.is_salvage_due(spec.uid) => {
-                    tracing::error!(
-                        partition = %self.partitions.name_of(spec.uid), segment = %spec.uid,
-                        "discarding the unreadable part of a replica to salvage the rest"
-                    );
-                    let salvaged = self.store.salvage(spec.uid);
-                    self.salvages.lock().insert(spec.uid, Instant::now());
-                    salvaged.and_then(|()| open())?
-                }
-                opened => opened?,
-            };
-            for range in &recovered.corrupt_ranges {
-                tracing::error!(
-                    partition = %self.partitions.name_of(spec.uid), segment = %spec.uid, ?range,
-                    "the local replica has corrupt records"
-                );
-            }
-            Ok(LocalReplica { segment, reports })
-        });
-        if let Err(error) = opened {
-            // Remove the failed entry so that the next caller retries, unless it has already been replaced.
-            let mut by_uid = self.by_uid.lock();
-            let is_current = by_uid.get(&spec.uid).is_some_and(|found| Arc::ptr_eq(found, &entry));
-            if is_current {
-                by_uid.remove(&spec.uid);
-            }
-            drop(by_uid);
-            // Only the caller that removed the entry records the failure. If the entry was gone, another caller has
-            // already recorded it, or the segment has been removed.
-            if is_current {
-                let mut unreadable = self.unreadable.lock();
-                let since = unreadable.entry(spec.uid).or_insert_with(|| {
-                    tracing::error!(
-                        partition = %self.partitions.name_of(spec.uid), segment = %spec.uid, %error,
-                        "failed to open the local replica; will retry"
-                    );
-                    None
-                });
-                // A denied permission does not mean that the records are damaged. However long it lasts, it must not
-                // make the replica count as lost.
-                *since = (!error.is_permission_denied()).then(|| since.unwrap_or_else(Instant::now));
-            }
-        } else {
-            let unreadable = self.unreadable.lock().remove(&spec.uid);
-            if unreadable.is_some() {
-                tracing::info!(
-                    partition = %self.partitions.name_of(spec.uid), segment = %spec.uid,
-                    "the local replica is readable again"
-                );
-            }
+        let opened = entry.opened.get_or_init(|| self.open_or_salvage(spec));
+        match opened {
+            Ok(_) => self.record_readable(spec.uid),
+            Err(error) => self.record_open_failure(spec.uid, &entry, error),
         }
         opened.clone()
+    }
+
+    /// Opens a replica's file. If that fails and a salvage is due, salvages the file and tries once more.
+    fn open_or_salvage(&self, spec: SegmentSpec) -> Result<LocalReplica, StoreError> {
+        let reports = Arc::new(Reports::default());
+        let open = || self.store.open_replica(spec, Arc::<Reports>::clone(&reports));
+        let (segment, recovered) = match open() {
+            Err(_) if self.is_salvage_due(spec.uid) => {
+                tracing::error!(
+                    partition = %self.partitions.name_of(spec.uid), segment = %spec.uid,
+                    "discarding the unreadable part of a replica to salvage the rest"
+                );
+                let salvaged = self.store.salvage(spec.uid);
+                self.salvages.lock().insert(spec.uid, Instant::now());
+                salvaged.and_then(|()| open())?
+            }
+            opened => opened?,
+        };
+
+        for range in &recovered.corrupt_ranges {
+            tracing::error!(
+                partition = %self.partitions.name_of(spec.uid), segment = %spec.uid, ?range,
+                "the local replica has corrupt records"
+            );
+        }
+        Ok(LocalReplica { segment, reports })
+    }
+
+    fn record_readable(&self, uid: SegmentUid) {
+        let unreadable = self.unreadable.lock().remove(&uid);
+        if unreadable.is_some() {
+            tracing::info!(
+                partition = %self.partitions.name_of(uid), segment = %uid,
+                "the local replica is readable again"
+            );
+        }
+    }
+
+    /// Removes the `entry` that failed to open, so that the next caller retries, and marks the replica as unreadable.
+    fn record_open_failure(&self, uid: SegmentUid, entry: &Arc<Entry>, error: &StoreError) {
+        // Only the caller that removes the entry records the failure. If the entry is gone or has been replaced,
+        // another caller has already recorded it, or the segment has been removed.
+        let mut by_uid = self.by_uid.lock();
+        if !by_uid.get(&uid).is_some_and(|found| Arc::ptr_eq(found, entry)) {
+            return;
+        }
+        by_uid.remove(&uid);
+        drop(by_uid);
+
+        let mut unreadable = self.unreadable.lock();
+        let since = unreadable.entry(uid).or_insert_with(|| {
+            tracing::error!(
+                partition = %self.partitions.name_of(uid), segment = %uid, %error,
+                "failed to open the local replica; will retry"
+            );
+            None
+        });
+        // A denied permission does not mean that the records are damaged. However long it lasts, it must not make the
+        // replica count as lost.
+        *since = (!error.is_permission_denied()).then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// Returns true if the replica has been unreadable for [`LOST_AFTER`].
@@ -323,7 +334,8 @@ impl Observer for Reports {
         // epoch. If the replica is still unfenced afterwards, all of `stored` preceded the fence, and the recovery will
         // see those records in the fence response. In the other order, a recovery could fence the replica and write to
         // it between the two reads.
-        let (stored, fence_epoch) = (segment.local_end(), segment.fence_epoch());
+        let stored = segment.local_end();
+        let fence_epoch = segment.fence_epoch();
         if let Some(Reported { at, outbox, .. }) = &*self.to.lock()
             && fence_epoch <= at.epoch
         {

@@ -81,6 +81,7 @@ impl Sender {
                 next = served => pause = next,
                 () = &mut stopping => return,
             }
+
             self.queue.disconnect();
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -93,11 +94,13 @@ impl Sender {
         let DataConnection { node_id, generation, mut stream, .. } = connection;
         stream.set_nodelay(true)?;
         stream.send(&[Purpose::Replicate as u8]).await?;
+
         let stream = Arc::new(stream);
         self.queue.connect(&stream);
         for (segment, leading) in self.led.all() {
             leading.reconnected(&segment, self.queue.node_id());
         }
+
         let mut input = BytesMut::with_capacity(READ_BYTES);
         let mut heard_at = Instant::now();
         let mut pinged = false;
@@ -112,12 +115,14 @@ impl Sender {
                     return Err(io::ErrorKind::NotConnected.into());
                 }
             }
+
             if self.queue.waiting.lock().to_ask.is_empty() {
                 asking_due = None;
             } else if *asking_due.get_or_insert_with(|| Instant::now() + RETRY_DELAY) <= Instant::now() {
                 self.ask_again();
                 asking_due = None;
             }
+
             if self.queue.waiting.lock().commits.is_empty() {
                 commits_due = None;
             } else if *commits_due.get_or_insert_with(|| Instant::now() + COMMIT_DELAY) <= Instant::now() {
@@ -126,8 +131,10 @@ impl Sender {
                 self.send_commits();
                 commits_due = None;
             }
+
             self.catch_up_lagging().await;
             let sent_all = self.queue.send()?;
+
             if self.read(&stream, &mut input)? {
                 heard_at = Instant::now();
                 pinged = false;
@@ -136,6 +143,7 @@ impl Sender {
             if heard_at.elapsed() >= idle_timeout {
                 return Err(io::ErrorKind::TimedOut.into());
             }
+
             let due = self.queue.due();
             tokio::select! {
                 ready = stream.readable() => ready?,
@@ -208,6 +216,7 @@ impl Sender {
         else {
             return;
         };
+
         let Some((segment, leading)) = self.led.get(at.uid).filter(|(_, leading)| leading.at == at) else { return };
         match *message {
             Message::Stored { stored, .. } => {

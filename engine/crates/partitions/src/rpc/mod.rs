@@ -154,7 +154,9 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         }
         _ => {}
     }
-    let (log, batches) = (Arc::clone(log), batches.clone());
+
+    let log = Arc::clone(log);
+    let batches = batches.clone();
     let answered = exec::spawn_blocking(move || match call {
         ReplicaRequest::Follow { .. }
         | ReplicaRequest::Records { .. }
@@ -193,6 +195,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             Ok((ReplicaResponse::NextIntact(next), Bytes::new()))
         }
     });
+
     match answered.await {
         Ok(Ok(reply)) => reply,
         Ok(Err(error)) => failed(error.to_string()),
@@ -277,6 +280,7 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
     // Obtain the proof of having caught up before reading the metadata below. In the other order, the node could catch
     // up in between, and the proof would be applied to decisions that were made on outdated metadata.
     let caught_up = log.context.metadata.caught_up();
+
     let mut answers: Vec<Result<FenceReply, Epoch>> = Vec::with_capacity(segments.len());
     let mut to_fence: Vec<(Segment, Epoch)> = Vec::new();
     for (spec, disk) in segments {
@@ -310,9 +314,11 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
             }
         }
     }
+
     if let Some(caught_up) = caught_up {
         withdraw_next(log, &to_fence, caught_up)?;
     }
+
     let mut fenced = log.store.fence(&to_fence)?.into_iter();
     for answer in answers.iter_mut().filter(|answer| **answer == Err(PENDING)) {
         *answer = match fenced.next() {
@@ -321,6 +327,7 @@ fn fence(log: &Log, segments: &[(Spec, String)]) -> Result<Vec<Result<FenceReply
             _ => Err(Epoch::NONE),
         };
     }
+
     #[cfg(feature = "sim")]
     trace_fence(log, segments, &answers);
     Ok(answers)

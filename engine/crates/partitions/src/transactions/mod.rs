@@ -60,7 +60,8 @@ async fn make_transactional(log: &Arc<Log>, partitions: &[&Arc<Partition>]) -> R
         partition.transactions();
         (Arc::clone(partition), log.context.config.node_id)
     });
-    let (stay, log) = (stay.collect(), Arc::clone(log));
+    let stay = stay.collect();
+    let log = Arc::clone(log);
     // A rollover must finish even if the caller stops waiting. A panic in it has already been logged.
     let _ = tokio::spawn(async move { rollover::hand_over_to(&log, stay).await }).await;
     Ok(())
@@ -111,11 +112,13 @@ pub struct Unstable {
 
 /// Measures how far `read_committed` consumers are held back.
 pub fn unstable(log: &Log) -> Unstable {
-    let (mut total, ends) = (Unstable::default(), Ends::from_reports(log, Vec::new()));
+    let mut total = Unstable::default();
+    let ends = Ends::from_reports(log, Vec::new());
     let is_led = |info: &PartitionInfo| info.transactions.is_some() && info.last().leader == log.context.config.node_id;
     let led: Vec<_> = log.context.metadata.view(|state| {
         log.transactions.led.lock().filter(state, is_led).filter_map(|info| log.partitions.by_id(info.id)).collect()
     });
+
     for partition in led.iter().filter(|it| it.is_transactional() && it.is_led_here()) {
         let high_watermark = partition.offsets().readable_end;
         if let Some(stable) = try_last_stable_offset(partition).filter(|stable| *stable < high_watermark) {
@@ -126,7 +129,8 @@ pub fn unstable(log: &Log) -> Unstable {
             });
             let stalled_for = partition.transactions().stalled_for(stable);
             if stalled_for >= total.stalled_for {
-                (total.stalled_for, total.stalled_partition) = (stalled_for, Some(Arc::clone(&partition.name)));
+                total.stalled_for = stalled_for;
+                total.stalled_partition = Some(Arc::clone(&partition.name));
             }
         }
     }
@@ -151,18 +155,23 @@ pub async fn describe_producers(
     if !log.knows_high_watermark(partition) {
         return Err(BrokerError::no_leader());
     }
+
     producer_replay::load(log, partition).await?;
     producer_replay::complete(log, partition).await?;
     let open = open_transactions(log, partition).await?;
-    let (mut described, now_ms) = (BTreeMap::new(), now_ms());
+
+    let mut described = BTreeMap::new();
+    let now_ms = now_ms();
     for (producer, sequence, written) in partition.producers().last_batches() {
         let last_write = Some((sequence, now_ms.saturating_sub(written.elapsed().as_millis() as u64)));
         described.insert(producer.id, ProducerDescription { producer, last_write, open_since: None });
     }
     for (id, (epoch, first)) in open {
-        let (producer, last_write) = (Producer { id, epoch }, described.get(&id).and_then(|known| known.last_write));
+        let producer = Producer { id, epoch };
+        let last_write = described.get(&id).and_then(|known| known.last_write);
         described.insert(id, ProducerDescription { producer, last_write, open_since: Some(first) });
     }
+
     if log.knows_high_watermark(partition) {
         Ok(described.into_values().collect())
     } else {

@@ -39,7 +39,8 @@ pub(super) fn repeat_markers(log: &Arc<Log>, requests: &[MarkerRequest]) {
 
 /// Waits for the producer's next transaction in the partition, then rolls the partition over and writes the marker.
 async fn repeat_marker(log: Arc<Log>, request: MarkerRequest) {
-    let (id, marker) = (request.segment.uid.partition_id, request.marker);
+    let id = request.segment.uid.partition_id;
+    let marker = request.marker;
     let is_open = || {
         let Some(partition) = log.partitions.by_id(id) else { return false };
         partition.used_transactions().is_some_and(|state| state.writes().open_epoch(marker.producer.id).is_some())

@@ -139,6 +139,7 @@ fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
         if lease {
             leading.lease_renewed(&segment);
         }
+
         // Check for a failure separately. A failed segment takes back the indices of its unwritten records, so
         // `waiting` does not see it as stalled. Its producers get their responses only once it is sealed, so start the
         // rollover.
@@ -150,6 +151,7 @@ fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
                 rollover::start(log, &partition, &segment, Some(&error));
             }
         }
+
         let Some(waiting) = leading.waiting(&segment) else { continue };
         // The connection that appends records normally also starts their write. If it closed first, the records would
         // wait indefinitely, so start the write here.
@@ -160,15 +162,15 @@ fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
         if waiting >= timeout {
             segment.fail_waiters();
         }
+
         if lease
             && waiting >= log.context.scaled(STUCK_AFTER)
             && let Some(partition) = log.partitions.by_id(leading.at.uid.partition_id)
         {
             let limit =
                 partition.chain().rules.max_batch_bytes.map_or(log.context.config.max_frame_bytes as u64, u64::from);
-            if waiting
-                >= log.context.scaled(STUCK_AFTER) + transfer_time(limit, segment.bytes_from(segment.committed()))
-            {
+            let transfer = transfer_time(limit, segment.bytes_from(segment.committed()));
+            if waiting >= log.context.scaled(STUCK_AFTER) + transfer {
                 rollover::start(log, &partition, &segment, None);
             }
         }
@@ -239,8 +241,10 @@ impl ReplicaSetMonitor {
             let sets = self.led.group(state, |info| ReplicaSet::of(log, state, info));
             sets.iter().filter_map(|(set, ids)| assess(log, state, set, ids)).collect()
         });
+
         self.under_replicated_since.retain(|set, _| under_replicated.iter().any(|found| found.set == *set));
         self.rolled_at.retain(|_, at| at.elapsed() < REPLACE_PAUSE);
+
         let incarnation_ids: Vec<u64> =
             log.context.metadata.view(|state| state.nodes.values().map(|node| node.incarnation_id).collect());
         if incarnation_ids != self.incarnation_ids {
@@ -249,15 +253,15 @@ impl ReplicaSetMonitor {
             self.rolled_at.clear();
             self.incarnation_ids = incarnation_ids;
         }
+
         if under_replicated.is_empty() {
             self.spare_since.clear();
             return Vec::new();
         }
-        self.probe(
-            log,
-            under_replicated.iter().flat_map(|under_replicated| under_replicated.spares.iter().copied()).collect(),
-        )
-        .await;
+
+        let spares = under_replicated.iter().flat_map(|found| found.spares.iter().copied()).collect();
+        self.probe(log, spares).await;
+
         let mut due = Vec::new();
         for UnderReplicated { set, spares, leaving, too_few } in under_replicated {
             let since = *self.under_replicated_since.entry(set.clone()).or_insert_with(Instant::now);
@@ -272,6 +276,7 @@ impl ReplicaSetMonitor {
                 due.extend(ids.filter_map(|id| log.partitions.by_id(id)).filter(|partition| partition.is_led_here()));
             }
         }
+
         self.rolled_at.extend(due.iter().map(|partition| (partition.id, Instant::now())));
         due
     }

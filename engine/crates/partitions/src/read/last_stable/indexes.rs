@@ -35,14 +35,18 @@ pub(super) async fn load(
     if let Some(index) = cache.get(key) {
         return Ok(index);
     }
+
     // The semaphore is never closed.
     let _turn = cache.loads.acquire().await;
     if let Some(index) = cache.get(key) {
         return Ok(index);
     }
+
     let summary = summary_anywhere(log, partition, segment.uid, segment.count, Needs::Transactions).await;
-    let (described, mut index) = (summary.end(), summary.into_transactions());
+    let described = summary.end();
+    let mut index = summary.into_transactions();
     add_records(log, partition, segment, described, &mut index).await?;
+
     let index = Arc::new(index);
     cache.insert(key, Arc::clone(&index));
     Ok(index)
@@ -57,7 +61,8 @@ async fn add_records(
     from: u64,
     index: &mut TransactionIndex,
 ) -> Result<(), BrokerError> {
-    let (mut offset, end) = (base_offset + from, base_offset + count);
+    let mut offset = base_offset + from;
+    let end = base_offset + count;
     while offset < end {
         // Record a gap in the index for any lost or deleted records, because they may have included markers.
         let next = partition.skip_gap(offset).unwrap_or_else(|| partition.offsets().log_start_offset);
@@ -66,6 +71,7 @@ async fn add_records(
             offset = next;
             continue;
         }
+
         let request = ReadRequest::batches(offset, end - offset, READ_BYTES);
         let read = read_sources(log, partition, request).await.map_err(ReadError::from);
         // Check that the segment's file is still in the chain. A segment that left the chain by eviction is still
@@ -81,6 +87,7 @@ async fn add_records(
             Err(_) if offset < partition.offsets().log_start_offset => continue,
             Err(error) => return Err(error.into()),
         };
+
         for (header, batch) in read.buffers().flat_map(|chunk| kafka::batches(chunk)) {
             let first = Offset(header.base_offset as u64);
             if first < end {

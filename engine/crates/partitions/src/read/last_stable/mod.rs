@@ -50,7 +50,8 @@ pub(crate) async fn open_transactions(
                 return Ok(OpenTransactions::new());
             }
             if let Some(inherited) = partition.transactions().inherited(&chain) {
-                let (base_offset, mut walk) = (chain.last().base_offset, Walk::new(ONLY_OPEN));
+                let base_offset = chain.last().base_offset;
+                let mut walk = Walk::new(ONLY_OPEN);
                 walk.open.clone_from(&inherited);
                 chain.with_open_index(|index, committed| walk.add_segment(index, base_offset, committed));
                 return Ok(walk.open);
@@ -87,11 +88,13 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
     let state = partition.transactions();
     // Concurrent callers wait here and then find the result.
     let _loading = state.loading.lock().await;
+
     let (id, swaps, mut offset) = {
         let chain = partition.chain();
         let Some(start) = chain.unsettled_start().filter(|_| state.inherited(&chain).is_none()) else { return Ok(()) };
         (chain.id(), chain.swaps, start)
     };
+
     let mut walk = Walk::new(ONLY_OPEN);
     loop {
         let part = part_at(partition.id, &partition.chain(), offset);
@@ -120,6 +123,7 @@ async fn load_inherited(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<()
             Part::Open => break,
         }
     }
+
     // Discard the result if compaction has replaced a segment meanwhile. The walk may have seen a transaction's records
     // in an old file, and then a new file without its marker, so that the transaction would seem to be open.
     if !partition.has_swapped_since(swaps) {
@@ -176,6 +180,7 @@ pub(crate) async fn outcomes_here(
     if end > bounds.stable_before {
         end = end.min(last_stable_offset(log, partition).await?);
     }
+
     let mut offset = start.max(bounds.first_offset);
     let mut walk = Walk::new(start..end);
     while !walk.is_done_at(offset) {
@@ -207,6 +212,7 @@ pub(crate) async fn outcomes_here(
                 }
             }
         };
+
         let segment = if let Some(segment) = segment {
             segment
         } else {
@@ -220,12 +226,14 @@ pub(crate) async fn outcomes_here(
             };
             Sealed { uid: object.uid(partition.id), base_offset: object.base_offset, count: object.count }
         };
+
         walk.add_segment(&*indexes::load(log, partition, segment).await?, segment.base_offset, segment.count);
         offset = segment.base_offset + segment.count;
         if offset >= end && injected_bugs::is_on(Bug::LookupStopsAtSegment) {
             walk.open.clear();
         }
     }
+
     let outcomes = walk.finish(offset);
     if !outcomes.aborted.is_empty() && !partition.chain().gaps.is_empty() {
         Box::pin(report_aborts_at_gaps(log, partition, &outcomes)).await?;
@@ -274,7 +282,8 @@ fn part_at(partition_id: PartitionId, chain: &Chain, offset: Offset) -> Part {
     match next.checked_sub(1).map(|at| &chain.segments[at]) {
         Some(entry) if entry.sealed_count.is_none() => Part::Open,
         Some(entry) if offset < entry.end_offset() => {
-            let (uid, base_offset) = (entry.uid(partition_id), entry.base_offset);
+            let uid = entry.uid(partition_id);
+            let base_offset = entry.base_offset;
             Part::Sealed(Sealed { uid, base_offset, count: entry.end_offset() - base_offset })
         }
         _ => Part::Gap { next: chain.segments[next].base_offset },

@@ -72,7 +72,9 @@ impl Records {
         }
         self.count += found.count;
         self.next_offset = offsets.start + found.next;
-        self.chunks.extend((found.count > 0).then(|| Bytes::from(found.list).into()));
+        if found.count > 0 {
+            self.chunks.push(Bytes::from(found.list).into());
+        }
         Ok(self.next_offset == offsets.end)
     }
 }

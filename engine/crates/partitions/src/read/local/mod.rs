@@ -193,6 +193,7 @@ fn read_chain(
         if read.count >= request.max_records {
             break;
         }
+
         let (entry, next_offset) = match locate(&partition.chain(), read.next_offset, request.reader) {
             Ok(located) => located,
             Err(_) if read.count > 0 => break,
@@ -205,6 +206,7 @@ fn read_chain(
         if entry.end_offset() == next_offset {
             break;
         }
+
         match read_segment(&entry, &mut read, request, access, decoder) {
             Ok(()) => {}
             // A read from the page cache fails whenever it would block. Return the error even if some records were
@@ -223,6 +225,7 @@ fn read_chain(
             Err(error) if read.count == 0 => return Err(error),
             Err(_) => break,
         }
+
         // Continue only if this segment is sealed and was read to its end. A read of a segment always returns at least
         // one record, so reading the same segment again would exceed the byte limit.
         let is_over =
@@ -256,6 +259,7 @@ fn read_segment(
         let text = format!("record {from} of segment {number} is missing here and is being repaired; try again");
         SourceError::Rejected(BrokerError::not_ready(text))
     };
+
     let segment = entry.segment.as_ref().ok_or_else(|| corrupt(format!("segment {number} is not on this node")))?;
     let bytes_left = request.max_bytes.saturating_sub(read.bytes());
     let records_left = request.max_records - read.count;
@@ -269,6 +273,7 @@ fn read_segment(
         }
         Access::Blocking | Access::ZeroCopy => segment.read(from, records_left, bytes_left).map(copied),
     };
+
     let batches = match batches {
         Err(StoreError::Io { error, .. }) if error.kind() == io::ErrorKind::NotFound => return Err(lacking()),
         batches => batches.map_err(|error| SourceError::Rejected(error.into()))?,
@@ -278,6 +283,7 @@ fn read_segment(
     if read.count > 0 && first.records.len() > bytes_left {
         return Ok(());
     }
+
     let before = read.next_offset;
     for batch in batches {
         let expected = read.next_offset - entry.base_offset;
@@ -289,6 +295,7 @@ fn read_segment(
             break;
         }
     }
+
     assert!(read.next_offset > before || read.count > 0, "a read must make progress");
     Ok(())
 }
