@@ -99,11 +99,13 @@ impl Input {
         if std::mem::take(&mut self.socket_drained) {
             return Ok(Filled::WouldBlock);
         }
+
         if !self.ensure_capacity(stream, buffers, missing) {
             self.release_memory();
             return Ok(Filled::NoMemory);
         }
         let Some(buffer) = &mut self.buffer else { return Ok(Filled::NoMemory) };
+
         let end = match self.end - self.start {
             _ if !may_pause => buffer.len(),
             rest if rest < STASH_BYTES_MAX / 2 => buffer.len().min(self.start + STASH_BYTES_MAX),
@@ -153,7 +155,9 @@ impl Input {
             // The frame has been handled, and other connections may be waiting for this memory.
             self.release_memory();
         }
-        let (length, rest) = (self.buffer.as_ref().map_or(0, |buffer| buffer.len()), self.bytes().len());
+
+        let length = self.buffer.as_ref().map_or(0, |buffer| buffer.len());
+        let rest = self.bytes().len();
         let wanted = missing.clamp(1, READ_BYTES_MIN);
         if self.buffer.is_none() || rest + wanted > length {
             let bytes = (2 * length.max(rest)).min(rest + missing).max(rest + wanted);
@@ -163,6 +167,7 @@ impl Input {
             if (is_small || buffers.has_spare(bytes + kept_free)) && self.move_to(buffers.try_take(bytes), false) {
                 return true;
             }
+
             // The buffer cannot grow gradually. If the kernel has the whole rest of the frame, take a buffer for it.
             // Otherwise try an overdraft buffer, which may exceed the budget: without one, all connections could wait
             // forever in the middle of frames that the kernel cannot hold. Both kinds end exactly where the frame does,
@@ -172,6 +177,7 @@ impl Input {
             let buffer = complete.or_else(|| if is_small { None } else { buffers.try_take_overdraft(bytes) });
             return self.move_to(buffer, true);
         }
+
         // Move the remainder to the front. That copies at most one frame, and only when little free space is left.
         if self.start > 0 && (rest == 0 || length - self.end < wanted.max(length / 2)) {
             if let Some(buffer) = &mut self.buffer {

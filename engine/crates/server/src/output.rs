@@ -106,7 +106,8 @@ impl Output {
     pub(crate) fn push_records(&mut self, records: Vec<RecordBytes>) {
         assert!(self.records.is_empty(), "the previous records must be sent first");
         self.records = records.into_iter().filter(|piece| !piece.is_empty()).collect();
-        (self.next_record, self.accepted_bytes) = (0, 0);
+        self.next_record = 0;
+        self.accepted_bytes = 0;
     }
 
     /// Returns how many more bytes of the pushed records have been sent, or are certain to be, since the last call.
@@ -121,7 +122,9 @@ impl Output {
             let kept = piece.slice(0..piece.len().min(remaining));
             remaining -= kept.len();
             let Some(bytes) = kept.in_memory() else {
-                self.records.extend((!kept.is_empty()).then_some(kept));
+                if !kept.is_empty() {
+                    self.records.push(kept);
+                }
                 break;
             };
             self.small.extend_from_slice(bytes);

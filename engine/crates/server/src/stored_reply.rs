@@ -143,7 +143,8 @@ impl Part {
             if read.count == 0 {
                 return None;
             }
-            (offset, count) = (read.next_offset, count.saturating_sub(read.count));
+            offset = read.next_offset;
+            count = count.saturating_sub(read.count);
             // The read may also return records that were appended since, so cut it off at the original length.
             let mut add = |bytes: &[u8]| all.extend_from_slice(&bytes[..bytes.len().min(self.bytes - all.len())]);
             for chunk in read.buffers() {

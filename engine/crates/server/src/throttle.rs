@@ -56,6 +56,7 @@ impl<O: PendingResponses> Channel<O> {
             // pause, which must not hold memory. The input is still charged, which makes a later pause longer.
             return Ok(());
         }
+
         let interval = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
         let mut check_at = Instant::now() + interval;
         while let Some(until) = self.meter.paused_until(kind).filter(|_| !self.broker.context.shutdown.is_stopping()) {
@@ -65,7 +66,9 @@ impl<O: PendingResponses> Channel<O> {
                 }
                 check_at = Instant::now() + interval;
             }
-            let (changed, stopping) = (self.session.changed(), self.broker.context.shutdown.stopping());
+
+            let changed = self.session.changed();
+            let stopping = self.broker.context.shutdown.stopping();
             let woken = async {
                 tokio::select! {
                     () = sleep_until(until.min(check_at)) => {}
@@ -74,9 +77,11 @@ impl<O: PendingResponses> Channel<O> {
                 }
             };
             self.send_while(Box::pin(woken)).await?;
+
             self.session.refresh();
             self.meter.refresh(&self.session, &self.broker.quota_usage);
         }
+
         self.restart_timeouts();
         match &self.lifetime {
             // A read is the only request that is paused after the session's expiry was checked, so check it again.

@@ -196,12 +196,14 @@ impl<O: PendingResponses> Channel<O> {
             self.bytes_since_yield = 0;
             tokio::task::yield_now().await;
         }
+
         // Start with a short delay: the rest of a fast client's frame arrives within a millisecond or two.
         let mut pause = Duration::from_millis(1);
         loop {
             if !poll_fn(|cx| self.poll_readable(cx, stopping.as_mut(), read_first)).await? {
                 return Ok(Event::End(End::Stop));
             }
+
             match self.input.fill(&self.stream, &self.memory.buffers, self.missing, self.meter.is_limited())? {
                 Filled::Data { bytes } => {
                     self.broker.counters.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -220,6 +222,7 @@ impl<O: PendingResponses> Channel<O> {
                     if !is_first {
                         self.reset_frame_timer();
                     }
+
                     self.send_while(Box::pin(pause_for_memory(pause))).await?;
                     let is_stranger = is_first && self.session.owner().is_none();
                     pause = (2 * pause).min(if is_stranger { FIRST_REQUEST_PAUSE } else { MEMORY_PAUSE });

@@ -59,7 +59,9 @@ fn features(node: &Context) -> ApiVersionsResponse<'static> {
     // A node that has just joined has not applied the cluster's level yet. Report at least its own minimum, because it
     // could not have joined a cluster with a lower level.
     let level = node.metadata.level().max(supported.min).0 as i16;
-    let (min_version, max_version) = (supported.min.0 as i16, supported.max.0 as i16);
+    let min_version = supported.min.0 as i16;
+    let max_version = supported.max.0 as i16;
+
     let finalized = |name, level| FinalizedFeatureKey { name, max_version_level: level, min_version_level: level };
     let mut supported_features = vec![SupportedFeatureKey { name: LEVEL_FEATURE, min_version, max_version }];
     let mut finalized_features = vec![finalized(LEVEL_FEATURE, level)];
@@ -67,6 +69,7 @@ fn features(node: &Context) -> ApiVersionsResponse<'static> {
         supported_features.push(SupportedFeatureKey { name, min_version: version, max_version: version });
         finalized_features.push(finalized(name, version));
     }
+
     ApiVersionsResponse {
         supported_features,
         // Clients trust the response with the highest epoch. The level never falls, so it can serve as the epoch.

@@ -166,9 +166,11 @@ impl Connection {
             self.wait_for_quotas(input).await?;
             let Some(end) = self.frame_end(input.bytes())? else { return Ok(any) };
             any = true;
+
             let bytes = &input.bytes()[PREFIX_BYTES..end];
             let request = Request::parse(bytes)?;
             self.check_lifetime(request.header.api)?;
+
             if request.header.api != Api::Versions {
                 self.stage = match self.stage {
                     Stage::New => Stage::FirstRequests,
@@ -179,6 +181,7 @@ impl Connection {
                     return Err(Close::Isolated);
                 }
             }
+
             if request.header.api == Api::Produce {
                 self.produce(request.with_limits(&self.channel.broker.context.config, end), end).await?;
                 input.consume(end);
@@ -191,14 +194,17 @@ impl Connection {
                 if request.header.api == Api::AppendToMirror {
                     self.channel.charge(QuotaKind::Produce, end);
                 }
+
                 let is_fetch = matches!(request.header.api, Api::Fetch | Api::ShareFetch);
                 let bytes = bytes.to_vec();
                 input.consume(end);
                 input.release_memory();
+
                 self.channel.drain().await?;
                 if is_fetch && self.channel.must_pause(QuotaKind::Consume) {
                     Box::pin(self.channel.pause(QuotaKind::Consume, input)).await?;
                 }
+
                 let request = Request::parse(&bytes)?.with_limits(&self.channel.broker.context.config, end);
                 let dispatching = Box::pin(self.dispatch(request));
                 if memory.as_ref().is_some_and(|memory| request_size::has_many_elements(memory, bytes.len())) {
@@ -207,6 +213,7 @@ impl Connection {
                     dispatching.await?;
                 }
             }
+
             // Charge the time that has not been charged yet: that of encoding the response, and that of requests whose
             // response has no `throttle_time_ms`.
             self.channel.charge_time();
@@ -289,6 +296,7 @@ impl Connection {
         if !matches!(request.header.api, Api::Fetch | Api::ShareFetch) {
             self.wait_for_readers().await?;
         }
+
         let _turn = match request_size::queue_of(request.header.api) {
             Some(queue) => self.channel.send_while(Box::pin(turns::take(queue))).await?,
             None => None,
@@ -297,6 +305,7 @@ impl Connection {
             self.pass_gate().await?;
         }
         self.channel.session.refresh();
+
         match request.header.api {
             Api::Fetch => return self.fetch(request).await,
             Api::ShareFetch => return Box::pin(self.share_fetch(request)).await,
@@ -304,6 +313,7 @@ impl Connection {
             Api::SaslHandshake | Api::SaslAuthenticate => return Box::pin(self.reauthenticate(request)).await,
             _ => {}
         }
+
         let context = RequestContext {
             broker: Arc::clone(&self.channel.broker),
             session: self.channel.session.clone(),
@@ -317,6 +327,7 @@ impl Connection {
         };
         let outcome = self.channel.send_while(context.port.handlers.start(&context, request)?).await;
         self.channel.charge_decompression(context.decompression_cost.load(Ordering::Relaxed));
+
         let mut response = outcome??;
         response.throttle(self.channel.charge_time());
         self.respond(request.header, &*response);

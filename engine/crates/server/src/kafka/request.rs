@@ -84,7 +84,10 @@ pub struct Request<'a> {
 impl<'a> Request<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Self, Close> {
         let mut body = Reader::new(bytes);
-        let (key, version, correlation_id): (i16, i16, i32) = (body.read()?, body.read()?, body.read()?);
+        let key: i16 = body.read()?;
+        let version: i16 = body.read()?;
+        let correlation_id: i32 = body.read()?;
+
         let (api, wire_version, encoding) = match Api::find(key, version) {
             Some((api, encoding)) => (api, version, encoding),
             // `ApiVersions` gets a response even in an unsupported version, so that the client learns which to use.
@@ -94,9 +97,11 @@ impl<'a> Request<'a> {
                 return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
             }
         };
+
         // The client id always has the plain encoding.
         let client_id = body.read()?;
-        (body.version, body.encoding) = (wire_version, encoding);
+        body.version = wire_version;
+        body.encoding = encoding;
         body.end()?;
         Ok(Request { header: Header { api, version, wire_version, encoding, correlation_id }, client_id, body })
     }

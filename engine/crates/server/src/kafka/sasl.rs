@@ -24,19 +24,24 @@ pub(super) const OUT_OF_ORDER: &str =
 /// Serves the client until it has logged in. Returns `None` if the connection has ended instead.
 pub(crate) async fn log_in(client: &mut PendingClient<'_>, logins: &Logins) -> Option<Admission> {
     let mechanism = negotiate(client).await?;
-    let (mut server, attempt) = (logins.start(mechanism), Attempt::begin(client.port));
+    let mut server = logins.start(mechanism);
+    let attempt = Attempt::begin(client.port);
+
     loop {
         let bytes = client.next_request(Protocol::Kafka).await?;
         let Ok(request) = Request::parse(&bytes) else { return client.demand_login(Protocol::Kafka).await };
-        let (header, received) = (request.header, Instant::now());
+        let header = request.header;
+        let received = Instant::now();
         if header.api != Api::SaslAuthenticate {
             return reject(client, header).await;
         }
+
         let SaslAuthenticateRequest { auth_bytes } = request.decode().ok()?;
         let (reply, checked) = match server.step(auth_bytes, &attempt.access).await {
             Ok(Step { reply, principal }) => (reply, principal.map(Ok)),
             Err(error) => (Vec::new(), Some(Err(error))),
         };
+
         let admission = match checked {
             None => None,
             Some(checked) => match client.conclude(&attempt, checked, mechanism.name(), received).await {
@@ -48,6 +53,7 @@ pub(crate) async fn log_in(client: &mut PendingClient<'_>, logins: &Logins) -> O
                 Err(rejection) => return client.reject(Protocol::Kafka, &rejection).await,
             },
         };
+
         let lifetime = admission.as_ref().and_then(|admission| admission.lifetime(client.port));
         let frame = encode(client, header, &success(&reply, lifetime));
         client.send(&frame).await?;

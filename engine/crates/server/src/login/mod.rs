@@ -101,6 +101,7 @@ async fn identify(
         if let Some(principal) = principal {
             return Some((stream, Identity::Given(principal)));
         }
+
         let mut client = PendingClient::new(stream, host, &port);
         let protocol = client.detect().await?;
         let logins = security.logins.for_client(host);
@@ -110,6 +111,7 @@ async fn identify(
         }?;
         Some((client.stream, Identity::Proven { admission, protocol, bytes: client.bytes }))
     };
+
     let (stream, identity) = tokio::select! {
         biased;
         lost = slot.lost() => {
@@ -121,6 +123,7 @@ async fn identify(
         }
         identified = identified => identified?,
     };
+
     slot.refund();
     Some((stream.detach().ok()?, identity, slot))
 }
@@ -162,15 +165,18 @@ async fn admit_without_password(
     principal: Option<Principal>,
     slot: LoginSlot,
 ) -> Option<Admitted> {
-    let (port, host) = (client.port, client.host);
+    let port = client.port;
+    let host = client.host;
     let is_certified = port.auth == Auth::Certificate;
     let admit = || port.admit(principal.clone(), host, if is_certified { "certificate" } else { "none" });
+
     // A client with a certificate is admitted at once, so that it cannot be evicted before its first request.
     let early =
         principal.as_ref().filter(|_| is_certified).map(|it| port.check_certified(it, host).and_then(|()| admit()));
     if matches!(early, Some(Ok(_))) {
         slot.protect();
     }
+
     let admitted = async {
         let protocol = client.wait_for_first_request().await?;
         match early.unwrap_or_else(admit) {
@@ -183,6 +189,7 @@ async fn admit_without_password(
         admitted = admitted => admitted?,
         () = slot.evicted() => return None,
     };
+
     seat.keep(slot);
     let PendingClient { stream, bytes, since, .. } = client;
     Some(Admitted { stream, session, seat, port: Arc::clone(port), protocol, bytes, since })

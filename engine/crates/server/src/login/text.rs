@@ -24,13 +24,16 @@ pub(super) async fn log_in(client: &mut PendingClient<'_>, protocol: Protocol, l
             request => break request,
         }
     };
+
     let Some(credentials) = Credentials::parse(&request) else { return client.demand_login(protocol).await };
     if !client.port.is_confidential {
         let text = "AUTH needs TLS or a loopback listener; connect to one, and change the secret that was just sent";
         client.log_failure(text);
         return client.reject(protocol, &BrokerError::new(ErrorKind::Unauthenticated, text)).await;
     }
-    let (attempt, received) = (Attempt::begin(client.port), Instant::now());
+
+    let attempt = Attempt::begin(client.port);
+    let received = Instant::now();
     let checked = credentials.check(logins, &attempt).await;
     match client.conclude(&attempt, checked, credentials.verb(), received).await {
         Ok(admission) => {

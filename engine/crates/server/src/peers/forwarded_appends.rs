@@ -37,6 +37,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
     let mut stopped = std::pin::pin!(broker.context.shutdown.stopped());
+
     loop {
         let frame = tokio::select! {
             biased;
@@ -46,6 +47,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
         let Some((kind, mut body)) = frame else { return Ok(()) };
         let was_large = body.len() > KEPT_BYTES;
         let index = body.try_get_u64_le().map_err(io::Error::other)?;
+
         // Apply the metadata that the sender had seen, so that both agree on the partition's leader. After a timeout,
         // proceed with the current metadata. That is safe, because an append checks the epoch regardless.
         tokio::select! {
@@ -54,6 +56,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
             // The node applies no more metadata, so it would exit before it has answered.
             () = &mut stopped => return send_stopping(stream).await,
         }
+
         let mut reply = vec![0; PREFIX_BYTES];
         reply.put_u8(kind);
         match kind {
@@ -63,6 +66,7 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
         let length = (reply.len() - PREFIX_BYTES) as u32;
         reply[..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
         stream.send(&reply).await?;
+
         if was_large && input.is_empty() {
             input = BytesMut::new();
         }
@@ -152,6 +156,7 @@ async fn append(
             appended.rest = Remainder::NotLeader;
             break;
         };
+
         let taken = {
             let payload = Payload::Forwarded { at: group.at, records: left, take: group.take };
             // While the guard is held, no write of a newer generation from this sender can be appended.
@@ -161,6 +166,7 @@ async fn append(
                 None => broker.log.append(&partition, payload),
             })
         };
+
         match taken {
             Ok(accepted) => {
                 left = if batch.is_some() { &[] } else { &left[accepted.count as usize..] };

@@ -29,11 +29,13 @@ pub fn run(listener: PeerListener, status: Arc<Status>) -> BoxFuture<'static, ()
 }
 
 async fn serve_all(mut listener: PeerListener, status: Arc<Status>) {
-    let (mut connections, mut accepted_so_far) = (JoinSet::new(), 0);
+    let mut connections = JoinSet::new();
+    let mut accepted_so_far = 0;
     let mut serve_next = |connection| {
         accepted_so_far += 1;
         serve(Arc::clone(&status), connection, accepted_so_far)
     };
+
     let stopped = status.broker().context.shutdown.stopped();
     tokio::pin!(stopped);
     loop {
@@ -46,6 +48,7 @@ async fn serve_all(mut listener: PeerListener, status: Arc<Status>) {
             () = &mut stopped => break,
         }
     }
+
     // A peer sends its request right after the handshake. If that connection were dropped without an answer, the peer
     // could not tell whether the request has taken effect. So refuse new handshakes, and serve the completed ones.
     listener.close();
@@ -60,10 +63,12 @@ async fn serve_all(mut listener: PeerListener, status: Arc<Status>) {
 }
 
 async fn serve(status: Arc<Status>, mut connection: DataConnection, number: u64) {
-    let (broker, node) = (status.broker(), connection.node_id);
+    let broker = status.broker();
+    let node = connection.node_id;
     let stopped = broker.context.shutdown.stopped();
     let byte = tokio::time::timeout(PURPOSE_TIMEOUT, connection.stream.read_u8()).await;
     let Ok(Ok(byte)) = byte else { return };
+
     let ended = match Purpose::from_byte(byte) {
         Some(Purpose::Forward) => {
             let sender = broker.senders.get(node, connection.incarnation_id);
@@ -87,6 +92,7 @@ async fn serve(status: Arc<Status>, mut connection: DataConnection, number: u64)
         },
         None => Ok(()),
     };
+
     if let Err(error) = ended {
         tracing::info!(%node, %error, "a peer connection failed");
     }

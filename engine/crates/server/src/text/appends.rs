@@ -52,6 +52,7 @@ impl Connection {
             batch.rejected(records.len() as u32, rejection);
             return Ok(Stored::Here);
         }
+
         let mut rest = records;
         while !rest.is_empty() {
             let partition = match self.writes.partition(group) {
@@ -66,6 +67,7 @@ impl Connection {
                     continue;
                 }
             };
+
             match self.channel.broker.log.append(&partition, Payload::Records(rest, SplitPolicy::UpToLimit)) {
                 Ok(accepted) => {
                     rest = &rest[accepted.count as usize..];
@@ -106,7 +108,9 @@ impl Connection {
                 Err(rejection) => router.add_rejected(records, rejection),
             }
         }
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
+
+        let broker = Arc::clone(&self.channel.broker);
+        let session = self.channel.session.clone();
         self.channel.send_while(Box::pin(router.store(&broker, &session))).await?;
         batch.add_parts(router.into_parts());
         Ok(())
@@ -120,6 +124,7 @@ impl Connection {
             self.channel.pending_responses.push_rejection(started, rejection);
             return Ok(());
         }
+
         loop {
             let Some(partition) = self.writes.pick(self.channel.broker.log.partitions(), name) else {
                 match find_or_create(&self.channel.broker, &self.channel.session, name).await {
@@ -130,6 +135,7 @@ impl Connection {
                     }
                 }
             };
+
             match self.channel.broker.log.append(&partition, Payload::List(records)) {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);
@@ -159,7 +165,8 @@ impl Connection {
         let slices: Vec<&[u8]> = records.iter().collect();
         let mut router = AppendRouter::new(self.channel.broker.context.request_timeout());
         router.add_atomic(partition, &slices);
-        let (broker, session) = (Arc::clone(&self.channel.broker), self.channel.session.clone());
+        let broker = Arc::clone(&self.channel.broker);
+        let session = self.channel.session.clone();
         self.channel.send_while(Box::pin(router.store(&broker, &session))).await?;
         self.channel.broker.counters.add_records(router.stored_here());
         self.channel.pending_responses.push_routed_append(started, router.into_parts().next());

@@ -118,6 +118,7 @@ impl Connection {
             if self.must_pause_writes(input.bytes()) {
                 Box::pin(self.channel.pause(QuotaKind::Produce, input)).await?;
             }
+
             let bytes = input.bytes();
             let (consumed, next) =
                 if self.uses_lines() { self.collect_lines(bytes) } else { self.collect_writes(bytes) };
@@ -125,12 +126,14 @@ impl Connection {
                 self.check_lifetime(&next)?;
                 any = true;
             }
+
             if !self.writes.is_empty() || matches!(next, Next::Request(Request::Append { .. })) {
                 self.channel.charge(QuotaKind::Produce, consumed);
             }
             if !self.writes.is_empty() {
                 self.store_writes(bytes).await?;
             }
+
             match next {
                 Next::Incomplete { missing } => {
                     self.channel.missing = missing;
@@ -174,6 +177,7 @@ impl Connection {
                 }
                 Next::BadFrame(rejection) => return Err(Close::Rejected(rejection)),
             }
+
             input.consume(consumed);
             self.channel.wait_for_capacity().await?;
         }

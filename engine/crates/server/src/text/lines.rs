@@ -26,11 +26,13 @@ impl Connection {
         let bytes_max = LINE_BYTES_MAX.min(log.context().config.max_frame_bytes);
         let mut consumed = 0;
         loop {
-            let (start, rest) = (consumed, &bytes[consumed..]);
+            let start = consumed;
+            let rest = &bytes[consumed..];
             let length = { rest }.skip_until(b'\n').expect("reading a slice cannot fail");
             let complete = rest[..length].strip_suffix(b"\n");
             let line = complete.unwrap_or(rest);
             let line = line.strip_suffix(b"\r").unwrap_or(line);
+
             // Close the connection rather than skip the line. The rest of it could otherwise be executed as a request,
             // and an overlong HTTP request line would escape the check in `reject`.
             if line.len() > bytes_max {
@@ -40,6 +42,7 @@ impl Connection {
             if complete.is_none() {
                 return (consumed, Next::Incomplete { missing: if rest.is_empty() { 0 } else { MISSING_BYTES } });
             }
+
             consumed += length;
             if line.is_empty() {
                 continue;

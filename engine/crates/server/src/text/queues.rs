@@ -137,12 +137,14 @@ impl Connection {
         let max_bytes = fetch_bytes(&self.channel.broker, Some(rate.min(DEFAULT_FETCH_BYTES)));
         let leader_deadline = Instant::now() + self.channel.broker.context.request_timeout();
         let mut memory = ReplyMemory::default();
+
         loop {
             let taking = Box::pin(worker.take(take.topic, take.max_records, max_bytes));
             let mut exchange = self.channel.send_while(taking).await??;
             self.channel.longest_lock = self.channel.longest_lock.max(exchange.lock_duration);
             let count = exchange.outcomes.iter().map(|outcome| outcome.found.count() as usize).sum::<usize>();
             let bytes = exchange.bytes() + count * DELIVERY_OVERHEAD_BYTES;
+
             if count == 0 {
                 memory = ReplyMemory::default();
                 // An empty reply tells a worker that the queue is drained, so send one only if that is certain. If it
@@ -168,10 +170,12 @@ impl Connection {
                     self.channel.charge(QuotaKind::Consume, exchange.bytes());
                     return Ok(self.send_taken(count, encode(exchange, bytes), memory).await?);
                 }
+
                 self.channel.send_while(Box::pin(worker.session().give_back(&mut exchange))).await?;
                 allowed?;
                 self.channel.wait_for_memory(&mut memory, bytes).await??;
             }
+
             self.admit(take.request).await?;
         }
     }

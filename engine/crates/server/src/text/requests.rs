@@ -77,6 +77,7 @@ async fn dispatch_authorized(
     session.refresh();
     authorize(session, request)?;
     let response = dispatch(status, session, request, options, report).await;
+
     match request {
         Request::Fetch { .. } => {
             // The permission may have been revoked while the request waited for records.
@@ -113,6 +114,7 @@ async fn dispatch(
 ) -> Result<BrokerResponse, BrokerError> {
     let broker = status.broker();
     let shows = |resource: Resource<'_>| session.allows(Operation::Describe, resource);
+
     let broker_request = match request {
         Request::Register { topic, settings } => {
             return topics::register_for(broker, session, topic, settings).await.map(|()| BrokerResponse::Done);
@@ -178,6 +180,7 @@ async fn dispatch(
             return Ok(BrokerResponse::Done);
         }
     };
+
     if let BrokerRequest::Seek { topic, .. } | BrokerRequest::DeleteGroup { topic, .. } = broker_request {
         // Apply the client's quota on metadata changes here. The partition's leader proposes the change, but it may be
         // another node, which does not know the client.
@@ -195,8 +198,10 @@ impl Connection {
     /// Executes a request and queues its reply. All earlier requests must have completed.
     pub(super) async fn execute(&mut self, request: Request<'_>) -> Result<(), Close> {
         let mut memory = ReplyMemory::default();
-        let (started, mut report) = (Instant::now(), FetchReport::default());
+        let started = Instant::now();
+        let mut report = FetchReport::default();
         let response = self.dispatch_with_memory(request, &mut memory, &mut report).await?;
+
         let delivered_bytes = match &response {
             Ok(BrokerResponse::Records(read)) => read.bytes(),
             Ok(BrokerResponse::Record { payload, .. }) => payload.len(),
@@ -205,7 +210,9 @@ impl Connection {
         if delivered_bytes > 0 {
             self.channel.charge(QuotaKind::Consume, delivered_bytes);
         }
-        let (counters, verb) = (&self.channel.broker.counters, Some(request.verb()));
+
+        let counters = &self.channel.broker.counters;
+        let verb = Some(request.verb());
         count_requests(counters, verb, 1);
         match (&response, &report.partition) {
             (Ok(BrokerResponse::Records(read)), Some(partition)) => {
@@ -217,6 +224,7 @@ impl Connection {
         if matches!(request, Request::Fetch { .. }) {
             counters.text.observe_fetch(started.elapsed(), report.waited);
         }
+
         if self.uses_lines() {
             let short = match response {
                 Ok(response) => self.send_data_lines(response).await?.map(Ok),
@@ -230,6 +238,7 @@ impl Connection {
         } else if let Some(records) = self.put_response(request, response) {
             return self.channel.send_parts(vec![records], memory).await;
         }
+
         if self.channel.output.is_full() {
             self.channel.output.hold(memory.into_reservation());
             self.channel.drain_and_send().await?;
@@ -251,14 +260,17 @@ impl Connection {
             _ => (0, false),
         };
         let announced_bytes = (announced_bytes as usize).min(self.channel.broker.context.config.max_frame_bytes);
+
         // Reserve the memory in advance if it is spare, so that another node that serves the read can send a full reply
         // at the first attempt. Only spare memory is used, because the request may hold it while it waits for a leader.
         // A request that waits for new records reserves nothing.
         if !waits && self.channel.memory.replies.has_spare(announced_bytes) {
             let _ = memory.grow(&self.channel.memory.replies, announced_bytes);
         }
+
         loop {
-            let (status, mut session) = (Arc::clone(&self.channel.port.status), self.channel.session.clone());
+            let status = Arc::clone(&self.channel.port.status);
+            let mut session = self.channel.session.clone();
             let options = RequestOptions {
                 origin: Origin::Client,
                 reply_bytes_max: memory.reply_bytes_max(),
@@ -269,6 +281,7 @@ impl Connection {
             };
             let dispatching = Box::pin(dispatch_gated(&status, &mut session, request, options, report));
             let response = self.channel.send_while(dispatching).await?;
+
             let bytes = match &response {
                 Ok(BrokerResponse::TooLarge { bytes }) => announced_bytes.max(*bytes),
                 // These requests have no side effects, so the response can be dropped and read again.
@@ -281,6 +294,7 @@ impl Connection {
             {
                 return Ok(response);
             }
+
             drop(response);
             if let Err(rejection) = self.channel.wait_for_memory(memory, bytes).await? {
                 return Ok(Err(rejection));
@@ -315,7 +329,8 @@ impl Connection {
                     unreachable!("only FETCH returns records")
                 };
                 reply::put_fetched_head(out, read.next_offset.0, read.count, read.bytes());
-                let (offset, max_bytes) = (read.first_offset(), fetch_bytes(&self.channel.broker, max_bytes));
+                let offset = read.first_offset();
+                let max_bytes = fetch_bytes(&self.channel.broker, max_bytes);
                 let source = Source {
                     partition: topic.into(),
                     offset,

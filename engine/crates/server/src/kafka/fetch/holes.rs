@@ -64,6 +64,7 @@ pub(super) async fn read_past_holes(
     if last == LastOffset::Filled || request.max_records == 0 {
         return found;
     }
+
     // First try to skip the hole by reading on until there is a record. A marker is the last resort, because kafka-go
     // passes markers on to the application.
     let mut offset = request.offset;
@@ -75,6 +76,7 @@ pub(super) async fn read_past_holes(
         found = Box::pin(read_here(broker, partition, ReadRequest { offset, ..request }, leader_wait)).await;
         last = found.omit_empty_batches();
     }
+
     let Some(end) = found.reached(request.isolation).filter(|end| *end > request.offset) else { return found };
     let last_offset = end - 1;
     // A response without records needs a marker even before the end of the partition. Otherwise the consumer would
@@ -87,6 +89,7 @@ pub(super) async fn read_past_holes(
                 LastOffset::Hole => true,
                 LastOffset::Unknown => Box::pin(is_hole(broker, partition, last_offset)).await,
             };
+
     if needs_marker {
         // If the hole is at the fetch offset itself, the batch in the response has only records that the consumer has
         // already passed, so send the marker alone. Sarama would advance by one offset for such a batch and by another
@@ -138,24 +141,31 @@ impl PartitionData {
                 last = LastOffset::of(&header);
             }
         }
+
         if !has_empty {
             return last;
         }
+
         for chunk in std::mem::take(&mut self.records) {
             let RecordBytes::Memory(bytes) = chunk else {
                 self.records.push(chunk);
                 continue;
             };
+
             let mut start = 0;
             let mut end = 0;
             for (header, batch) in kafka::batches(&bytes) {
                 if header.is_empty() {
-                    self.records.extend((start < end).then(|| bytes.slice(start..end).into()));
+                    if start < end {
+                        self.records.push(bytes.slice(start..end).into());
+                    }
                     start = end + batch.len();
                 }
                 end += batch.len();
             }
-            self.records.extend((start < end).then(|| bytes.slice(start..end).into()));
+            if start < end {
+                self.records.push(bytes.slice(start..end).into());
+            }
         }
         last
     }

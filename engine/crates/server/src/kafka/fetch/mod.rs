@@ -64,6 +64,7 @@ impl Connection {
         let sent: FetchRequest<'_> = request.decode()?;
         let broker = Arc::clone(&self.channel.broker);
         let has_topic_ids = request.header.version >= TOPIC_ID_VERSION;
+
         let kept = self.kept_fetch.get_or_insert_default();
         let scope = match kept.begin(&sent, has_topic_ids, &self.channel.memory.fetch_state) {
             Ok(scope) => scope,
@@ -72,6 +73,7 @@ impl Connection {
                 return Ok(());
             }
         };
+
         let port = Arc::clone(&self.channel.port);
         let distance = broker.log.distance_to(sent.rack_id);
         let mut fetch = Fetch::new(&broker, &self.channel, &mut kept.state, &sent, has_topic_ids);
@@ -83,15 +85,19 @@ impl Connection {
             }
             Distance::Unknown => {}
         }
+
         let mut found = fetch.run(&mut self.channel).await?;
         let Fetch { memory, waited, .. } = fetch;
+
         found.iter().for_each(|(_, found)| found.count_as_consumed());
         self.referrals.record(&found);
         broker.log.fetched_bytes().add(Hop::Client, distance, bytes_of(&found));
+
         // The quota may have changed during the wait.
         self.channel.session.refresh();
         let throttle_time_ms =
             self.channel.charge(QuotaKind::Consume, bytes_of(&found)).max(self.channel.charge_time());
+
         let node_endpoints = hints::add(&self.channel, request.header.version, &kept.state, &mut found);
         let session_id = kept.session_id();
         let responses = match scope {
@@ -104,6 +110,7 @@ impl Connection {
         let served = found.iter().filter(|(_, found)| !found.records.is_empty()).map(|(slot, _)| *slot).collect();
         let response = FetchResponse { throttle_time_ms, session_id, responses, node_endpoints, ..Default::default() };
         let parts = response::encode(&broker.counters, request.header, &response, found);
+
         kept.finish(served);
         broker.counters.kafka.observe_fetch(started.elapsed(), waited);
         self.channel.send_parts(parts, memory).await
@@ -147,6 +154,7 @@ impl<'a> Fetch<'a> {
             max_bytes = max_bytes.min(rate.get() as usize);
         }
         let wait_ms = config.max_fetch_wait_ms.min(request.max_wait_ms.max(0) as u64);
+
         Fetch {
             broker,
             state,
@@ -170,12 +178,14 @@ impl<'a> Fetch<'a> {
         let mut missing_bytes = self.min_bytes;
         let mut has_capacity = true;
         let mut has_caught_up = false;
+
         loop {
             if missing_bytes > 1 {
                 let since = Instant::now();
                 channel.send_while(Box::pin(self.wait_for_bytes(std::mem::take(&mut missing_bytes)))).await?;
                 self.waited += since.elapsed();
             }
+
             let found = channel.send_while(Box::pin(self.read_changed(has_capacity))).await?;
             if !has_caught_up && hints::is_any_misdirected(self.state, &found) {
                 has_caught_up = true;
@@ -183,10 +193,12 @@ impl<'a> Fetch<'a> {
                     continue;
                 }
             }
+
             // A read can take long, and the permission may have been revoked meanwhile.
             if self.state.apply_acls(self.finder.refresh()) {
                 continue;
             }
+
             if counts_bytes {
                 self.count_behind(&found);
             }
@@ -243,12 +255,14 @@ impl<'a> Fetch<'a> {
         // Regardless of the client's limit, a response exceeds `--max-frame-bytes` by at most one batch.
         let mut bytes_left = self.max_bytes.min(broker.context.config.max_frame_bytes);
         let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, self.state.len());
+
         let mut all = Found::new();
         let mut bytes = 0;
         for slot in self.state.changed() {
             if self.state.entry(slot).is_idle() {
                 continue;
             }
+
             let mut found = self.read_entry(slot, has_capacity.then_some(bytes_left), leader_wait).await;
             // Only the first partition with records may exceed the client's size limit. A client that cannot receive
             // more than it asked for would otherwise fail, and repeat the same fetch forever.
@@ -263,6 +277,7 @@ impl<'a> Fetch<'a> {
                     found = self.read_entry(slot, None, leader_wait).await;
                 }
             }
+
             bytes += found.bytes();
             bytes_left = bytes_left.saturating_sub(found.bytes());
             has_capacity &= bytes_left > 0 || found.records.is_empty();

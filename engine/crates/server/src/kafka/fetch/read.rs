@@ -104,11 +104,13 @@ impl PartitionData {
     fn read(partition: Arc<Partition>, request: ReadRequest, result: ReadResult) -> Self {
         let ReadRequest { offset, max_bytes, .. } = request;
         let ReadResult { records: read, offsets, last_stable_offset: stable, aborted } = result;
+
         // Start from the high watermark, not from the readable end of this node, which can trail it. A response with
         // records from a follower's replica may already have passed the readable end.
         let end = offsets.end_of_records(offsets.high_watermark);
         // The client may have read records that were lost since. Never report a high watermark below its position.
         let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
+
         let aborted = aborted.iter().map(|transaction| AbortedTransaction {
             producer_id: transaction.producer_id,
             first_offset: transaction.first_offset.0 as i64,
@@ -121,6 +123,7 @@ impl PartitionData {
             format: RecordFormat::Kafka,
         });
         let next = Some((partition, read.next_offset));
+
         PartitionData {
             code: Code::None,
             offsets: PartitionOffsets {
@@ -199,6 +202,7 @@ pub(super) async fn read_here(
     let catch_up_deadline = leader_wait.deadline + CATCH_UP_TIMEOUT;
     let may_catch_up =
         || broker.log.is_follower(partition) && broker.context.lease.is_valid() && Instant::now() < catch_up_deadline;
+
     loop {
         let observed = partition.route_and_last();
         let version = (request.reader == Reader::NearbyConsumer).then(|| PartitionVersion::of(partition));

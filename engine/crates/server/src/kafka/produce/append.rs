@@ -43,7 +43,8 @@ fn check_large_batch(log: &Log, partition: &str, bytes: usize) -> Result<(), Cod
 /// Returns the topic's codec and its limit on the result, if the batch must be converted. A batch that exceeds a limit
 /// as it was sent stays as it is, so that the append rejects it, as in Kafka.
 fn conversion(log: &Log, partition: &Partition, batch: &RecordBatch<'_>) -> Option<(Compression, usize)> {
-    let (rules, config) = (partition.append_rules(), &log.context().config);
+    let rules = partition.append_rules();
+    let config = &log.context().config;
     let to = rules.compression.filter(|to| to.changes(batch))?;
     let bytes_max =
         rules.max_batch_bytes.map_or(config.max_frame_bytes, |bytes| bytes as usize).min(config.batch_bytes_max());
@@ -63,6 +64,7 @@ impl Connection {
         transaction: Option<&mut Transaction<'_>>,
     ) -> Result<PartitionAppend, Close> {
         let rejected = |code| Ok(PartitionAppend::rejected(index, code));
+
         if version < VERSION_MIN {
             return rejected(Code::UnsupportedVersion);
         }
@@ -75,6 +77,7 @@ impl Connection {
         {
             return rejected(code);
         }
+
         let mut batch = match RecordBatch::parse_produced(batch) {
             Ok(batch) if batch.is_zstd() && version < ZSTD_VERSION => {
                 return rejected(Code::UnsupportedCompressionType);
@@ -91,15 +94,18 @@ impl Connection {
             tracing::debug!(partition = %name, %bad, "rejected a compressed record batch");
             return rejected(bad.into());
         }
+
         let transaction = transaction.filter(|_| batch.is_transactional());
         if batch.is_transactional() && transaction.is_none() {
             return rejected(Code::TransactionalIdAuthorizationFailed);
         }
+
         let Some(sequence) = batch.sequence else {
             return self
                 .append_batch(&name, index, batch, BatchOptions { is_behind: false, acks_all, user: None }, None)
                 .await;
         };
+
         let is_behind = self.pending_retries.has_earlier(&name, sequence);
         let user = self.channel.session.principal().map(|user| self.channel.broker.log.hash_name(user.name()));
         let options = BatchOptions { is_behind, acks_all, user };
@@ -133,6 +139,7 @@ impl Connection {
             if batch.sequence.is_some() && self.channel.pending_responses.failed_at.is_some() {
                 return rejected(Code::NotLeaderOrFollower);
             }
+
             let partition = match log.partitions().get(name) {
                 Some(partition) => partition,
                 None if self.is_past_leader_deadline() => return rejected(Code::NotLeaderOrFollower),
@@ -141,6 +148,7 @@ impl Connection {
                     Err(rejection) => return Ok(self.reject(name, index, &rejection)),
                 },
             };
+
             // Each attempt converts the batch again. No budget covers the result, so it must not be kept during a wait.
             let converted = match conversion(&log, &partition, &batch) {
                 None => None,
@@ -152,6 +160,7 @@ impl Connection {
                 }
             };
             let batch = converted.as_ref().map_or(batch, |converted| converted.result(batch));
+
             let appended = if let Some((transaction, sequence)) = transaction.as_deref_mut().zip(batch.sequence) {
                 let producer = Producer { id: sequence.producer_id, epoch: sequence.epoch };
                 let verified = transaction.result(&partition, producer).and_then(Result::ok);
@@ -170,6 +179,7 @@ impl Connection {
                 log.append(&partition, Payload::Batch { batch, options })
             };
             drop(converted);
+
             match appended {
                 Ok(accepted) => {
                     self.channel.broker.counters.add_records(accepted.count);

@@ -70,16 +70,19 @@ impl Connection {
     ) -> Result<PartitionAppend, Close> {
         let broker = Arc::clone(&self.channel.broker);
         let limit = broker.context.request_timeout();
+
         // Do not forward the batch of an idempotent producer. The guards that keep its batches in order work only on a
         // direct connection to the leader.
         let may_forward = kafka::Header::read(batch).is_some_and(|header| header.sequence.is_none());
         let name = internal_name(topic, index).filter(|_| may_forward);
+
         while let Some(partition) = name.as_ref().and_then(|name| broker.log.partitions().get(name)) {
             let (route, at) = partition.route_and_last();
             if let Route::Node(node_id) = route {
                 let mut group = Vec::new();
                 put_batch_group(&mut group, &partition.name, at, batch);
                 let written = self.channel.send_while(Box::pin(broker.forwards.write(node_id, &group))).await?;
+
                 let remainder = match written.map(|mut outcomes| outcomes.pop()) {
                     Ok(Some(outcome)) => outcome.rest,
                     Err(ForwardError::NotSent) => Remainder::NotLeader,
@@ -97,15 +100,15 @@ impl Connection {
                     return Ok(appended);
                 }
             }
+
             if self.leader_deadline.is_over(Instant::now(), limit) {
                 break;
             }
             // Retry on a timeout too, because the leader may become ready without any change on this node.
-            let _ = self
-                .channel
-                .send_while(Box::pin(timeout(RETRY_INTERVAL, partition.changed_since((route, at)))))
-                .await?;
+            let changed = timeout(RETRY_INTERVAL, partition.changed_since((route, at)));
+            let _ = self.channel.send_while(Box::pin(changed)).await?;
         }
+
         Ok(PartitionAppend::rejected(index, Code::NotLeaderOrFollower))
     }
 

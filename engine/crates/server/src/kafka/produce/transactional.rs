@@ -52,7 +52,8 @@ impl<'a> Transaction<'a> {
     /// partitions that are not open for appends, and batches of another producer than the first. Those are verified one
     /// by one when they are appended, as is a batch whose segment rolls over in the meantime.
     pub(super) async fn verify_all(&mut self, log: &Arc<Log>, batches: Vec<(&str, i32, &[u8])>) {
-        let (mut first_producer, mut partitions) = (None, Vec::new());
+        let mut first_producer = None;
+        let mut partitions = Vec::new();
         for (topic, index, batch) in batches {
             if let Some(header) = Header::read(batch).filter(Header::is_transactional)
                 && *first_producer.get_or_insert(header.producer()) == header.producer()
@@ -62,6 +63,7 @@ impl<'a> Transaction<'a> {
                 partitions.push(partition);
             }
         }
+
         if let Some(producer) = first_producer {
             self.verify(log, producer, partitions).await;
         }

@@ -64,6 +64,7 @@ impl Connection {
     pub(in crate::kafka) async fn share_fetch(&mut self, request: Request<'_>) -> Result<(), Close> {
         let sent: ShareFetchRequest<'_> = request.decode()?;
         let epoch = sent.share_session_epoch;
+
         let Channel { broker, session, meter, .. } = &self.channel;
         let wait_ms = broker.context.config.max_fetch_wait_ms.min(sent.max_wait_ms.max(0) as u64);
         // Limit the response to what the quota allows per second, so that the pause after it is short.
@@ -76,6 +77,7 @@ impl Connection {
             max_bytes: rate.min(spare).min(sent.max_bytes.max(0) as usize),
             deadline: Instant::now() + Duration::from_millis(wait_ms),
         };
+
         let has_acks =
             sent.topics.iter().flat_map(|it| &it.partitions).any(|it| !it.acknowledgement_batches.is_empty());
         let begun = if epoch == OPEN_EPOCH && has_acks {
@@ -103,11 +105,13 @@ impl Connection {
         } else {
             KeptSession::begin(&mut self.share_session, broker, session, (sent.group_id, sent.member_id, epoch))
         };
+
         let limits = Limits { max_records: 0, max_bytes: 0, deadline: Instant::now() };
         let served = match begun {
             Ok(_) => self.serve_share_request(named_items(&sent.topics, sent.is_renew_ack), limits, epoch).await?,
             Err(error) => error.into(),
         };
+
         let topics = by_topic(&served.items, |partition_index, item| {
             let (error_code, error_message) = code_and_message(item.ack_result.clone());
             ShareAcknowledgePartitionResponse { partition_index, error_code, error_message, current_leader: NO_LEADER }
@@ -150,10 +154,12 @@ impl Connection {
     async fn send_records(&mut self, header: Header, served: Served) -> Result<(), Close> {
         let Served { mut items, lock_ms, memory, error } = served;
         items.retain(|_, item| item.is_named || item.has_news());
+
         let bytes = items.values().map(|item| item.found.bytes).sum();
         let throttle_time_ms = self.channel.charge(QuotaKind::Consume, bytes).max(self.channel.charge_time());
         let Channel { broker, session, port, .. } = &self.channel;
         broker.log.fetched_bytes().add(Hop::Client, Distance::Unknown, bytes);
+
         let mut hints = Hints::default();
         let topics = by_topic(&items, |index, item| {
             let mut response = partition_response(index, item);
@@ -167,6 +173,7 @@ impl Connection {
             }
             response
         });
+
         let (error_code, error_message) = code_and_message(error.map_or(Ok(()), Err));
         let response = ShareFetchResponse {
             throttle_time_ms,
@@ -176,6 +183,7 @@ impl Connection {
             responses: topics.map(|(topic_id, partitions)| ShareFetchTopicResponse { topic_id, partitions }).collect(),
             node_endpoints: hints.into_endpoints(),
         };
+
         let mut fields = Vec::with_capacity(128);
         let gaps = header.put_response(&broker.counters, &mut fields, &response);
         let fields = Bytes::from(fields);
@@ -187,6 +195,7 @@ impl Connection {
             start = position;
         }
         chunks.push(fields.slice(start..).into());
+
         // Unlike those of `Fetch`, these records cannot be read again, so they keep their memory until they are sent.
         self.channel.output.push_records(chunks);
         self.channel.output.hold(memory.into_reservation());
@@ -206,6 +215,7 @@ async fn acquire(
     let acl_version = channel.session.version();
     let mut memory = ReplyMemory::default();
     let mut has_caught_up = false;
+
     while let Some(mut exchange) = channel.send_while(Box::pin(kept.exchange(items, max_records, max_bytes))).await? {
         // The exchange with the coordinator can take long, and the permission may have been revoked meanwhile. The
         // records are then given back, and the client gets the authorization error with its next request.
@@ -213,6 +223,7 @@ async fn acquire(
         let has_gone = exchange.is_late && has_peer_closed(channel.stream.socket());
         let may_send = !has_gone && kept.is_allowed(&channel.session, &exchange);
         channel.longest_lock = channel.longest_lock.max(exchange.lock_duration);
+
         let bytes = exchange.bytes();
         if !may_send || memory.grow(&channel.memory.replies, bytes).is_err() {
             channel.send_while(Box::pin(kept.session.give_back(&mut exchange))).await?;
@@ -223,10 +234,12 @@ async fn acquire(
             break;
         }
         kept.record(exchange, items);
+
         if bytes > 0 || max_records == 0 || kept.is_empty() {
             break;
         }
         memory = ReplyMemory::default();
+
         if kept.has_moved_partitions() {
             deadline = deadline.min(Instant::now() + MOVED_WAIT_MAX);
             if !std::mem::replace(&mut has_caught_up, true) && is_any_redirected(items) {
@@ -239,6 +252,7 @@ async fn acquire(
         {
             break;
         }
+
         // Before acquiring again, check that the client is still connected and its ACLs are unchanged. Records that are
         // acquired for a client that has gone would use up one of their delivery attempts.
         channel.session.refresh();

@@ -119,7 +119,8 @@ impl<'a> Reader<'a> {
     pub(super) fn end(&mut self) -> Result<(), Malformed> {
         if self.encoding == Encoding::Compact {
             for _ in 0..self.varint()? {
-                let (_tag, length) = (self.varint()?, self.varint()?);
+                let _tag = self.varint()?;
+                let length = self.varint()?;
                 self.take(length)?;
             }
         }
