@@ -104,10 +104,12 @@ impl Threads {
 }
 
 async fn write(shared: Arc<Shared>, event_fd: EventFd) {
-    let (journal, mut descriptor) = (rounds::Writer::new(Arc::clone(&shared)), Descriptor::default());
+    let journal = rounds::Writer::new(Arc::clone(&shared));
+    let mut descriptor = Descriptor::default();
     loop {
         begin_all(&shared);
         disk_latency::write(DISK_US_MAX).await;
+
         let mut in_flight = Vec::new();
         for write in shared.in_flight_writes.take() {
             if write.wants_journal() {
@@ -117,6 +119,7 @@ async fn write(shared: Arc<Shared>, event_fd: EventFd) {
                 end(write);
             }
         }
+
         // The device may complete the rounds in any order.
         for round in in_flight.into_iter().rev() {
             journal.write(round, &mut descriptor);
@@ -124,6 +127,7 @@ async fn write(shared: Arc<Shared>, event_fd: EventFd) {
         while !shared.journal.is_idle() {
             journal.write_next(&mut descriptor);
         }
+
         event_fd.0.notified().await;
     }
 }

@@ -71,7 +71,11 @@ impl Loans {
         let Table { files, last_version } = &mut *self.0.lock();
         let entry = files.entry(uid).or_insert_with(|| Entry { version: Some(next(last_version)), ..Entry::default() });
         let version = entry.version?;
-        entry.verified.take_if(|verified| verified.stamp != stamp || verified.since.elapsed() >= VERIFIED_TIME);
+
+        let is_outdated = |verified: &Verified| verified.stamp != stamp || verified.since.elapsed() >= VERIFIED_TIME;
+        if entry.verified.as_ref().is_some_and(is_outdated) {
+            entry.verified = None;
+        }
         if is_settled && entry.verified.is_none() {
             entry.verified = Some(Verified { stamp, since: Instant::now(), ranges: Vec::new() });
         }
@@ -115,7 +119,8 @@ impl Loans {
     pub(crate) fn suspend(&self, uid: SegmentUid) -> Suspended<'_> {
         let mut table = self.0.lock();
         let entry = table.files.entry(uid).or_default();
-        (entry.version, entry.verified) = (None, None);
+        entry.version = None;
+        entry.verified = None;
         Suspended { loans: self, uid, lent_end: entry.lent_end }
     }
 }

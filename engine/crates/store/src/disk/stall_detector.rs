@@ -95,7 +95,8 @@ impl StallDetector {
     /// Returns for how long operations have been in flight without any of them completing.
     pub(crate) fn time_without_progress(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
-        let (current, other) = (self.slot.load(Ordering::Relaxed), 1 - self.slot.load(Ordering::Relaxed));
+        let current = self.slot.load(Ordering::Relaxed);
+        let other = 1 - current;
         // Read the end counts first, so that a race can only make a completed operation look in flight.
         let ended = [0, 1].map(|slot| self.ended[slot].load(Ordering::Acquire));
         let is_empty = self.begun[other].load(Ordering::Relaxed) == ended[other];
@@ -104,7 +105,8 @@ impl StallDetector {
             self.slot.store(other, Ordering::Relaxed);
         }
         if is_empty || ended[0] + ended[1] != seen.ended {
-            (seen.moved, seen.ended) = (now, ended[current] + ended[other]);
+            seen.moved = now;
+            seen.ended = ended[current] + ended[other];
         }
         now.since(seen.moved)
     }

@@ -47,11 +47,13 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
         // A footer would make the replica look complete.
         return Err(io::Error::other("corrupt records must be repaired first"));
     }
+
     reuse::trim(segment)?;
     // Recovery has already fsynced a recovered segment.
     if !segment.state().is_fsynced() {
         flush(segment)?;
     }
+
     let shared = &segment.shared;
     let data_end = data_end(segment, count)?;
     let mut index = segment.state().index().clone();
@@ -68,6 +70,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
         summary_crc: Crc::of(&summary),
     };
     let bytes = [summary, footer.encode(entries)].concat();
+
     let file = shared.files.truncate(segment.spec.uid, data_end)?;
     if data_end < segment.state().data_end() {
         // A mark past the cut would make every reader of the footer walk all batches to confirm it.
@@ -78,6 +81,7 @@ fn write(segment: &Arc<Inner>, count: u64) -> io::Result<()> {
     // Release the space that was reserved past the end.
     file.set_len(data_end + bytes.len() as u64)?;
     with_sticky_failure(segment, || shared.health.background_fsyncs.time(|| shared.disk.flush(&file)))?;
+
     *segment.summarizer.lock() = Summarizer::new(&shared.summary_budget);
     shared.open_segments.forget(segment.spec.uid);
     segment.state().record_footer(data_end);

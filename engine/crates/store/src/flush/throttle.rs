@@ -131,8 +131,12 @@ impl WritebackThrottle {
     /// Adapts the default limit to the load and to other processes, such as other nodes on this machine.
     pub(crate) fn adjust_limit(&self) {
         let Some(machine_bytes_max) = self.machine_bytes_max else { return };
-        let (own, released, now) = (self.backlog_bytes(), self.released.swap(0, Ordering::Relaxed), Instant::now());
-        let (floor, mut last_large) = (self.limit_max / SHARE_MIN, self.last_large.lock());
+        let own = self.backlog_bytes();
+        let released = self.released.swap(0, Ordering::Relaxed);
+        let now = Instant::now();
+        let floor = self.limit_max / SHARE_MIN;
+        let mut last_large = self.last_large.lock();
+
         // A small backlog is within any limit, which saves the system calls at everyday rates.
         if own >= floor / 4 {
             *last_large = Some(now);

@@ -196,13 +196,15 @@ impl StoppedStore {
 
 /// Returns the batches that the next start will replay, and the invalid rounds of the last incarnation's journal.
 fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journaled>, Vec<Finding>) {
-    let (id, is_needed) = (identity.journal_id(), !identity.ended_cleanly());
+    let id = identity.journal_id();
+    let is_needed = !identity.ended_cleanly();
     let unreadable = |problem: String| Finding { is_damage: is_needed, ..Finding::damage(path, problem) };
     let (bytes, read_problem) = match File::open(path).and_then(|file| salvage::read_with_holes(&file, &RealDisk)) {
         Ok((bytes, is_complete)) => (bytes, (!is_complete).then(|| unreadable("some pages are unreadable".into()))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => (Vec::new(), None),
         Err(error) => (Vec::new(), Some(unreadable(format!("failed to read: {error}")))),
     };
+
     let rounds = (0..bytes.len()).step_by(journal::PAGE as usize).filter_map(|at| {
         let header = RoundHeader::decode(&bytes[at..]).ok().filter(|header| header.journal_id == id)?;
         Some((at as u64, header, header.verify(&bytes[at..]).is_ok()))
@@ -210,6 +212,7 @@ fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journ
     let (valid, invalid): (Vec<_>, Vec<_>) = rounds.partition(|(_, _, is_valid)| *is_valid);
     let newest = valid.iter().map(|(_, header, _)| header.sequence).max().unwrap_or(0);
     let was_in_flight = |header: &RoundHeader| rounds::may_overlap(header.sequence, newest);
+
     let findings = invalid.into_iter().map(|(position, header, _)| {
         // A crash tears only the rounds in flight, which were never acknowledged, and the old rounds that those
         // overwrite.
@@ -220,6 +223,7 @@ fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journ
         let problem = if is_damage { "a round is corrupt" } else { "a round is invalid, but not needed" };
         Finding { is_damage, ..Finding::damage(path, problem).at(position) }
     });
+
     let replayed = journal::parts_by_segment(if is_needed { &bytes } else { &[] }, id).into_iter();
     let journaled =
         replayed.map(|(uid, parts)| (uid, parts.iter().map(|(at, batch)| (*at, batch.to_vec())).collect_ordered()));

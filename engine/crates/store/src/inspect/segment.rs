@@ -73,7 +73,10 @@ impl SegmentFile<'_> {
         let data_end = self.footer.map_or(u64::MAX, |footer| footer.data_end);
         // A file with a footer was fsynced, so the journal is not replayed into it.
         let journaled = self.journaled.filter(|_| self.footer.is_none());
-        let (mut position, mut index, mut is_kept) = (DATA_START, 0, true);
+
+        let mut position = DATA_START;
+        let mut index = 0;
+        let mut is_kept = true;
         while position < data_end {
             let batch = match journaled.and_then(|batches| batches.get(&position)) {
                 Some(bytes) => BatchHeader::decode(bytes).ok().map(|header| (header, bytes.as_slice())),
@@ -82,8 +85,10 @@ impl SegmentFile<'_> {
                     None => None,
                 },
             };
+
             if let Some((header, bytes)) = batch.filter(|(header, _)| header.base_index == index) {
-                let (records, end) = (&bytes[header.records()], index + u64::from(header.count));
+                let records = &bytes[header.records()];
+                let end = index + u64::from(header.count);
                 if header.is_placeholder() {
                     scan.placeholders += u64::from(header.count);
                 } else if has_valid_records(&header, records) {
@@ -92,18 +97,24 @@ impl SegmentFile<'_> {
                 } else {
                     scan.findings.push(self.lost(position, index..end, "the records do not match their batch"));
                 }
-                (position, index) = (position + header.total_bytes(), end);
+
+                position += header.total_bytes();
+                index = end;
                 if is_kept {
-                    (scan.records, scan.bytes) = (index, position);
+                    scan.records = index;
+                    scan.bytes = position;
                 }
                 continue;
             }
+
             let Some((found, next)) = window.next_batch(position + 1, self.uid, index + 1)? else { break };
             scan.findings.push(self.lost(position, index..next.base_index, "a batch is corrupt"));
             // Above the flushed mark, recovery ends the segment at the first invalid batch.
             is_kept &= position < durable.position;
-            (position, index) = (found, next.base_index);
+            position = found;
+            index = next.base_index;
         }
+
         if index < durable.index {
             scan.findings.push(self.lost(position, index..durable.index, "the last batches are corrupt or missing"));
         } else if self.footer.is_none() && self.ends_like_footer(&mut window)? {
@@ -113,6 +124,7 @@ impl SegmentFile<'_> {
             let problem = "the file ends with an incomplete write that was not fsynced; a broker discards it";
             scan.findings.push(Finding { is_damage: false, ..Finding::damage(&self.path, problem).at(position) });
         }
+
         if let Some(footer) = self.footer
             && window.at(footer.data_end, footer.summary_bytes.into())?.map(Crc::of) != Some(footer.summary_crc)
         {

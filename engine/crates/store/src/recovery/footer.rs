@@ -22,7 +22,8 @@ pub(crate) fn read_footer(file: &File, disk: &dyn Disk, uid: SegmentUid) -> io::
 
 /// Returns the summary in the segment's file, or `None` if there is no valid one. Does not read the index.
 pub(crate) fn read_summary(segment: &Inner) -> io::Result<Option<Summary>> {
-    let (disk, uid) = (&*segment.shared.disk, segment.spec.uid);
+    let disk = &*segment.shared.disk;
+    let uid = segment.spec.uid;
     let file = segment.shared.files.get(uid)?;
     let Some(footer) = read_unverified(&file, disk, uid)? else { return Ok(None) };
     let mut bytes = vec![0; footer.summary_bytes as usize];

@@ -69,9 +69,12 @@ struct Pages {
 /// Reads a file, substituting zeros for pages that stay unreadable for [`RETRY_PERIOD`]. Also returns whether every
 /// page was read. Fails if none was.
 pub(crate) fn read_with_holes(file: &File, disk: &dyn Disk) -> io::Result<(Vec<u8>, bool)> {
-    let (began, length) = (Instant::now(), file.metadata()?.len() as usize);
+    let began = Instant::now();
+    let length = file.metadata()?.len() as usize;
     loop {
-        let (mut bytes, mut read_some, mut is_complete) = (vec![0; length], false, true);
+        let mut bytes = vec![0; length];
+        let mut read_some = false;
+        let mut is_complete = true;
         read_pieces(file, disk, Duration::MAX, |position, piece| {
             match piece {
                 Some(piece) => {
@@ -82,6 +85,7 @@ pub(crate) fn read_with_holes(file: &File, disk: &dyn Disk) -> io::Result<(Vec<u
             }
             Ok(())
         })?;
+
         if !is_complete && !read_some {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
@@ -126,8 +130,10 @@ fn read_pieces(
     time_max: Duration,
     mut take: impl FnMut(u64, Option<&[u8]>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut time_left, length) = (time_max, file.metadata()?.len());
-    let (mut buffer, mut warned) = (vec![0; length.min(WINDOW_BYTES) as usize], false);
+    let mut time_left = time_max;
+    let length = file.metadata()?.len();
+    let mut buffer = vec![0; length.min(WINDOW_BYTES) as usize];
+    let mut warned = false;
     for start in (0..length).step_by(WINDOW_BYTES as usize) {
         let end = length.min(start + WINDOW_BYTES);
         let window = &mut buffer[..(end - start) as usize];
@@ -135,6 +141,7 @@ fn read_pieces(
             take(start, Some(window))?;
             continue;
         }
+
         if !std::mem::replace(&mut warned, true) {
             tracing::warn!(
                 position = start,
@@ -142,6 +149,7 @@ fn read_pieces(
                 "failed to read part of a file; scanning it page by page, which may be slow"
             );
         }
+
         let began = Instant::now();
         // Where the device cannot be read directly, each page needs a folio of its own.
         disk.evict(file, start / CHUNK_BYTES * CHUNK_BYTES, CHUNK_BYTES);
@@ -187,11 +195,13 @@ impl Pages {
         let length = file.metadata()?.len();
         files.lent_batches.recall(uid, 0);
         let _suspended = files.loans.suspend(uid);
+
         files.replace(uid, |copy| {
             // A copy that cannot fit would take the last free space from all other partitions, at every attempt.
             disk.reserve(copy, 0, length).map_err(|error| {
                 io::Error::new(error.kind(), format!("a copy of its readable pages needs {length} free bytes: {error}"))
             })?;
+
             let write = |position, bytes: &[u8]| disk.write(copy, position, &mut [IoSlice::new(bytes)], false);
             read_pieces(&file, disk, Duration::MAX, |position, piece| match piece {
                 Some(piece) => write(position, piece),
@@ -200,6 +210,7 @@ impl Pages {
                 None => Err(io::Error::from_raw_os_error(libc::EIO)),
             })?;
             self.try_device(&file, disk)?;
+
             copy.set_len(length)?;
             if header == Header::Zeroed {
                 write(0, &[0; DATA_START as usize])?;
@@ -209,6 +220,7 @@ impl Pages {
             if header == Header::Zeroed || read_footer(copy, disk, uid)?.is_none() {
                 copy.set_len(length.next_multiple_of(PAGE_BYTES) + PAGE_BYTES)?;
             }
+
             disk.flush(copy)?;
             files.keep_aside(uid).map(drop)
         })

@@ -37,10 +37,12 @@ pub(super) struct Scan {
 /// Finds the batches of a file that has no footer, up to record `limit`, and summarizes them. Reads and
 /// verifies them, unless a clean shutdown has [saved](super::open_segments) the result.
 pub(super) fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64) -> io::Result<(Scan, Summarizer)> {
-    let (disk, uid) = (&*shared.disk, spec.uid);
+    let disk = &*shared.disk;
+    let uid = spec.uid;
     if let Some(saved) = shared.open_segments.saved(shared, file, uid)?.filter(|(scan, _)| scan.count <= limit) {
         return Ok(saved);
     }
+
     let mut summarizer = Summarizer::new(&shared.summary_budget);
     let marks = Marks::read(file, disk)?;
     // Startup has trimmed the reused files of earlier incarnations, so a reuse mark is this one's.
@@ -53,6 +55,7 @@ pub(super) fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64)
     let is_torn = spec.durability == Durability::PageCache
         && (shared.machine_crashed || shared.fences.may_be_torn(uid))
         && !(is_unmarked && window.ends_with_footer(uid)?);
+
     let mut scan = Scan::default();
     scan.contents.data_end = DATA_START;
     scan.header_corrupt = match header {
@@ -70,6 +73,7 @@ pub(super) fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64)
         }
         _ => true,
     };
+
     let is_corrupt = scan.header_corrupt || shared.fences.get(uid).is_some_and(|entry| entry.suspect);
     let marked_end = if is_corrupt && !is_torn { window.length } else { mark.position };
     let mut verified = 0;
@@ -82,10 +86,12 @@ pub(super) fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64)
             break;
         }
     }
+
     let corrupt: u64 = scan.contents.corrupt_ranges.iter().map(|range| range.end - range.start).sum();
     assert_eq!(verified + corrupt, scan.count, "invariant 5: each record of segment {uid} is verified or reported");
     let keeps_fsynced_data = scan.count >= limit || scan.contents.data_end >= mark.position.min(window.length);
     assert!(keeps_fsynced_data, "invariant 5: the scan of segment {uid} stopped below the flushed mark");
+
     scan.torn_bytes = window.nonzero_after(scan.contents.data_end)?;
     Ok((scan, summarizer))
 }

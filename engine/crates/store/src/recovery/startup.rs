@@ -66,6 +66,7 @@ impl Start {
         consistency::check(&identity, &config.data_dir, stored_fences.stamp, &**disk)?;
         let files = Files::open(path.clone(), fd_limit::for_files(fd_limit::limit()))
             .map_err(|error| StoreError::io(format!("opening {}", path.display()), error))?;
+
         let journal_path = config.data_dir.join("journal");
         // Skip the journal after a clean shutdown. It is not needed, and its rarely written sectors may be unreadable.
         let mut replayed = if identity.ended_cleanly() {
@@ -76,23 +77,27 @@ impl Start {
         if !replayed.segments.is_empty() {
             tracing::info!(segments = replayed.segments.len(), "replayed the journal");
         }
+
         let machine_crashed = identity.machine_crashed();
         let is_suspect = |uid| stored_fences.entries.get(&uid).is_some_and(|entry| entry.suspect);
         reuse::trim_at_startup(&files, &**disk, machine_crashed, is_suspect)
             .map_err(|error| StoreError::io(format!("truncating the reused files in {}", path.display()), error))?;
         let copied = writeback_journal::replay(&config.data_dir, &identity, &files, &**disk)?;
         replayed.segments.extend(copied.fsynced);
+
         let rebooted = identity.rebooted();
         // If the page cache survived, the segment files have every journaled batch and only need an fsync.
         let suspect = replayed.is_torn && (machine_crashed || fsync_all(&files, &**disk).is_err());
         // The next line replaces the journal id of the previous incarnation.
         let open_segments = OpenSegments::load(&config.data_dir, identity.journal_id());
         identity.begin_incarnation(suspect)?;
+
         let stamp = identity.stamp().now;
         let writes = Arc::clone(health.stall_detector(Durability::Synced));
         let fences = Fences::open(fences_path, stored_fences, stamp, identity.crashes(), Arc::clone(disk), writes)?;
         fences.record(copied.failed, |entry| entry.suspect = true)?;
         writeback_journal::remove_replayed(&config.data_dir);
+
         if identity.journal_is_torn() {
             tracing::warn!("failed to read part of the journal; synced records may be lost");
             fences.mark_all_suspect()?;
@@ -101,6 +106,7 @@ impl Start {
             // The file is no longer needed. A new one avoids the bad sectors or makes the device remap them.
             let _ = std::fs::remove_file(&journal_path);
         }
+
         let flushed =
             if rebooted { FlushedAtStart::AllExcept(HashSet::new()) } else { FlushedAtStart::Only(replayed.segments) };
         Ok(Start { identity, files, fences, flushed, open_segments })

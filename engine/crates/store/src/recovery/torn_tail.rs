@@ -56,6 +56,7 @@ pub(crate) fn recover(
         (segment, Recovered { count, epoch, possible_loss, corrupt_ranges })
     };
     let empty = || State::recovered(0, Contents::default());
+
     shared.reused.take_over(spec.uid).map_err(failed)?;
     let file = match shared.files.get(spec.uid) {
         Ok(file) => file,
@@ -64,12 +65,14 @@ pub(crate) fn recover(
         }
         Err(error) => return Err(failed(error)),
     };
+
     let was_suspect = shared.is_suspect(spec.uid);
     if was_suspect {
         rewrite(&file, &*shared.disk).map_err(failed)?;
         shared.open_segments.forget(spec.uid);
         shared.suspect_files.lock().remove(&spec.uid);
     }
+
     if let Some((footer, index)) = read_footer(&file, &*shared.disk, spec.uid).map_err(failed)? {
         if was_suspect {
             // The rewrite made the entire file durable.
@@ -80,6 +83,7 @@ pub(crate) fn recover(
         let contents = Contents { index, data_end: footer.data_end, corrupt_ranges: Vec::new() };
         return Ok(open(State::finished(footer.count, contents), footer.epoch, false));
     }
+
     // Startup overlooks a reused file that has lost its second name, for example in a copy of the directory.
     reuse::trim_by_marks(&shared.files, &*shared.disk, spec.uid, shared.machine_crashed, false).map_err(failed)?;
     let (scan, summarizer) = scan(&file, shared, &spec, u64::MAX).map_err(failed)?;
@@ -92,16 +96,19 @@ pub(crate) fn recover(
         state.record_torn_file();
         return Ok(open(state, Epoch::NONE, possible_loss(0)));
     }
+
     if scan.header_corrupt {
         repair_header(shared, &spec, &file)?;
     }
     shared.files.truncate(spec.uid, scan.contents.data_end).map_err(failed)?;
+
     // A truncation must be fsynced, or the torn bytes could reappear after records that are appended later.
     let is_unchanged = scan.torn_bytes == 0 && !scan.header_corrupt && !shared.open_segments.has_writer(spec.uid);
     let on_device = is_unchanged && shared.flushed.lock().has(spec.uid);
     let may_be_short = possible_loss(scan.count) || scan.header_corrupt;
     let (segment, recovered) = open(State::recovered(scan.count, scan.contents), scan.epoch, may_be_short);
     *segment.inner().summarizer.lock() = summarizer;
+
     // Make the recovered records durable before reporting them, so that another crash cannot take them back.
     if on_device {
         background::mark(segment.inner()).map_err(failed)?;
@@ -110,6 +117,7 @@ pub(crate) fn recover(
         shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
         return Err(failed(error));
     }
+
     // This must follow the fsync, because the writeback journal drops the copies of a handle that has been replaced.
     shared.open_segments.track(segment.inner());
     Ok((segment, recovered))
@@ -128,7 +136,8 @@ fn repair_header(shared: &Shared, spec: &SegmentSpec, file: &File) -> Result<(),
 /// Rewrites and fsyncs a file. After a failed fsync the kernel marks the pages clean, so the cache can hold data that
 /// is not on the device, and another fsync alone would not write it.
 pub(crate) fn rewrite(file: &File, disk: &dyn Disk) -> io::Result<()> {
-    let (mut position, length) = (0, file.metadata()?.len());
+    let mut position = 0;
+    let length = file.metadata()?.len();
     while position < length {
         let mut bytes = vec![0; WINDOW_BYTES.min(length - position) as usize];
         disk.read(file, position, &mut bytes)?;

@@ -54,6 +54,7 @@ impl Segment {
             opened => opened.map_err(|error| failed(inner, error))?,
         };
         recovery::load_if_sealed(inner)?;
+
         let (start, end, limit) = {
             let state = inner.state();
             let entries = state.index().entries();
@@ -61,6 +62,7 @@ impl Segment {
             let limit = state.sealed_count().unwrap_or(u64::MAX).min(inner.local_end());
             (start.unwrap_or((0, DATA_START)), state.data_end(), limit)
         };
+
         let examine = || {
             let mut window = Window::new(&file, &*inner.shared.disk)?.ending_at(Some(end));
             let (mut index, mut position) = start;
@@ -70,20 +72,24 @@ impl Segment {
                     if batch.end_index() > from {
                         return Ok(Examined { damaged, next: Some(Boundary { index, position }) });
                     }
-                    (index, position) = (batch.end_index(), position + batch.total_bytes());
+                    index = batch.end_index();
+                    position += batch.total_bytes();
                     continue;
                 }
+
                 let found = window.next_batch(position + 1, inner.spec.uid, index + 1)?;
                 let Some((next_position, batch)) = found.filter(|(_, batch)| batch.base_index < limit) else {
                     damaged.push(index..limit);
                     break;
                 };
                 damaged.push(index..batch.base_index);
-                (index, position) = (batch.base_index, next_position);
+                index = batch.base_index;
+                position = next_position;
                 inner.state().record_resumption(index, position);
             }
             Ok(Examined { damaged, next: None })
         };
+
         let cached = examine().map_err(|error| failed(inner, error))?;
         if cached.damaged.is_empty() {
             return Ok(cached);
@@ -131,6 +137,7 @@ impl Segment {
             let locate = || position_of(inner, &*inner.shared.files.get(inner.spec.uid)?, from);
             locate().map_err(|error| failed(inner, error))?
         };
+
         // Each index entry must remain the start of a batch, because the footer stays as it is.
         let entries = inner.state().index().entries().to_vec();
         let entries = entries.into_iter().map(|(index, position)| Boundary { index, position });
@@ -139,9 +146,11 @@ impl Segment {
         for end in ends {
             boundaries.extend(divide(boundaries[boundaries.len() - 1], end));
         }
+
         let spec = inner.spec;
         Ok((1..boundaries.len()).map(move |at| {
-            let (start, end) = (boundaries[at - 1], boundaries[at]);
+            let start = boundaries[at - 1];
+            let end = boundaries[at];
             let bytes = end.position.saturating_sub(start.position);
             BatchHeader::placeholder(spec.uid, spec.epoch, start.index..end.index, bytes)
                 .ok_or_else(|| BatchError::Bad("the lost records do not fit their place in the file".into()))
@@ -151,7 +160,8 @@ impl Segment {
 
 /// Returns the ends of the placeholders between two boundaries. Each needs a record of its own.
 fn divide(start: Boundary, end: Boundary) -> impl Iterator<Item = Boundary> {
-    let (records, bytes) = (end.index.saturating_sub(start.index), end.position.saturating_sub(start.position));
+    let records = end.index.saturating_sub(start.index);
+    let bytes = end.position.saturating_sub(start.position);
     let pieces = (bytes / PLACEHOLDER_BYTES).min(records).max(1);
     let inner = (1..pieces).map(move |piece| Boundary {
         index: start.index + piece * (records / pieces),

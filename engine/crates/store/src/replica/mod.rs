@@ -86,7 +86,9 @@ impl Store {
         written: Option<SegmentUid>,
     ) -> Result<Vec<SegmentUid>, StoreError> {
         let shared = &self.running.shared;
-        let (mut missing, mut watched, mut ahead) = (Vec::new(), Vec::new(), Vec::new());
+        let mut missing = Vec::new();
+        let mut watched = Vec::new();
+        let mut ahead = Vec::new();
         let order_guard = shared.clean_markers.lock_order();
         for (segment, fresh) in segments {
             if segment.inner().state().is_registered() {
@@ -98,6 +100,7 @@ impl Store {
                 watched.push(segment);
                 continue;
             }
+
             // A replica without an entry has never acknowledged a record, however old the segment is.
             let kind = if written != Some(uid) && clean_marker::flag_clean_if_empty(segment.inner()) {
                 EntryKind::Clean
@@ -109,6 +112,7 @@ impl Store {
         }
         shared.fences.register(&missing)?;
         drop(order_guard);
+
         // Only registered replicas can get a clean marker.
         watched.iter().for_each(|segment| shared.clean_markers.watch(segment.inner()));
         // Set this last, because a thread that sees it starts to acknowledge records.
@@ -120,7 +124,8 @@ impl Store {
     /// replica is empty. If no records arrive, the replica gets a clean marker, so that a power failure does not make
     /// it suspect.
     pub fn follow(&self, segment: &Segment, fresh: bool) {
-        let (shared, SegmentSpec { uid, durability, .. }) = (&self.running.shared, *segment.spec());
+        let shared = &self.running.shared;
+        let SegmentSpec { uid, durability, .. } = *segment.spec();
         if shared.fences.is_registered(uid, true) {
             shared.clean_markers.watch(segment.inner());
         } else if fresh && shared.fences.suspect(uid, durability) {
@@ -164,10 +169,12 @@ impl Store {
         for (segment, _) in segments {
             segment.inner().drain();
         }
+
         // Recovery seals the segment at the length that the response gives, so that must survive a power failure. If an
         // fsync fails, the response says that the replica is suspect.
         let deferred: Vec<_> = segments.iter().filter(|(segment, _)| segment.ends_deferred()).collect();
         crate::flush::background::each(&deferred, |(segment, _)| drop(segment.fsync_deferred()));
+
         // Persist the current fence epoch instead of the requested one, because a concurrent fence may be newer.
         let fence_epoch: HashMap<SegmentUid, Epoch> =
             segments.iter().map(|(segment, _)| (segment.spec().uid, segment.fence_epoch())).collect();
@@ -189,6 +196,7 @@ impl Store {
             }
         })?;
         drop(order_guard);
+
         Ok(segments.iter().map(|(segment, epoch)| segment.inner().fence_response(*epoch)).collect())
     }
 

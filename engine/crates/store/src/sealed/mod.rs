@@ -218,13 +218,15 @@ impl Extent {
 
     /// Verifies that `bytes` are intact and hold all batches of the extent.
     pub fn verify(&self, bytes: &Bytes) -> Result<(), Defect> {
-        let (mut next, mut position) = (self.records.start, 0);
+        let mut next = self.records.start;
+        let mut position = 0;
         while next < self.records.end {
             let header = verified(self.uid, &bytes[position..])?;
             if header.base_index != next {
                 return Err(Defect::Misplaced);
             }
-            (next, position) = (header.end_index(), position + header.total_bytes() as usize);
+            next = header.end_index();
+            position += header.total_bytes() as usize;
         }
         Ok(())
     }
@@ -239,7 +241,9 @@ impl Extent {
         let holds = |(_, header): &(usize, BatchHeader)| header.base_index <= from;
         // The header of an earlier batch may be what is damaged.
         let found = self.follow(bytes, from).or_else(|defect| self.search(bytes, from).filter(holds).ok_or(defect))?;
-        let (uid, mut rest, mut first) = (self.uid, bytes.slice(found.0..), Some(found.1));
+        let uid = self.uid;
+        let mut rest = bytes.slice(found.0..);
+        let mut first = Some(found.1);
         let mut next_index = found.1.base_index;
         Ok(std::iter::from_fn(move || {
             let header = first.take().or_else(|| verified(uid, &rest).ok()).filter(|it| it.base_index == next_index)?;

@@ -74,7 +74,8 @@ impl Survey {
     pub fn add(&mut self, bytes: &[u8]) {
         let start = self.wanted.start;
         let has_more = start + bytes.len() as u64 == self.wanted.end && self.wanted.end < self.data_end;
-        let (mut at, mut next_bytes) = (0, self.request_bytes);
+        let mut at = 0;
+        let mut next_bytes = self.request_bytes;
         while at + BATCH_HEADER_BYTES <= bytes.len() {
             let position = start + at as u64;
             let is_plausible = |header: &BatchHeader| {
@@ -97,6 +98,7 @@ impl Survey {
                 _ => at = find_magic(&bytes[at + 1..]).map_or(bytes.len() - BATCH_HEADER_BYTES + 1, |to| at + 1 + to),
             }
         }
+
         let next = start + at as u64;
         self.wanted = if has_more { next..self.data_end.min(next + next_bytes) } else { 0..0 };
     }

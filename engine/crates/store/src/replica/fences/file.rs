@@ -125,7 +125,9 @@ impl FencesFile {
         }
         bytes.resize(capacity as usize, 0);
         let file = atomic_file::write(&self.path, &bytes, || self.writes.record_progress())?;
-        (self.file, self.end, self.capacity) = (Some(file), end, capacity);
+        self.file = Some(file);
+        self.end = end;
+        self.capacity = capacity;
         // Until the rename is durable, a crash could leave either file.
         self.failed = true;
         atomic_file::install(&self.path, capacity)?;

@@ -61,10 +61,14 @@ impl WriteState {
         fresh: impl FnOnce() -> Batch,
     ) -> Result<&mut Batch, StoreError> {
         if let Some(last) = self.pending.back_mut().filter(|last| fits(last)) {
-            last.reserve(bytes).then_some(()).ok_or(StoreError::PoolEmpty)?;
+            if !last.reserve(bytes) {
+                return Err(StoreError::PoolEmpty);
+            }
         } else {
             let mut batch = fresh();
-            batch.reserve(bytes).then_some(()).ok_or(StoreError::PoolEmpty)?;
+            if !batch.reserve(bytes) {
+                return Err(StoreError::PoolEmpty);
+            }
             self.pending_bytes += batch.total_bytes() as u64;
             self.pending.push_back(batch);
         }

@@ -40,7 +40,8 @@ impl Summary {
 
     /// Decodes a summary, or returns `None` if it is truncated. Ignores the sections that a later version may append.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let (end, pruned_below) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+        let end = bytes.try_get_u64_le().ok()?;
+        let pruned_below = bytes.try_get_u64_le().ok()?;
         let blocks =
             list(&mut bytes, 16, |mut entry| TimeBlock { index: entry.get_u64_le(), max_ms: entry.get_i64_le() })?;
         let producers = list(&mut bytes, 26, |mut entry| ProducerBatch {
@@ -52,14 +53,17 @@ impl Summary {
                 last: entry.get_i32_le(),
             },
         })?;
+
         let transactions = if bytes.is_empty() { None } else { Some(Box::new(get_transactions(&mut bytes)?)) };
         let transactions = transactions.filter(|index| !index.is_empty());
+
         let mut holes = Holes::default();
         if !bytes.is_empty() {
             let ranges =
                 list(&mut bytes, 24, |mut entry| (entry.get_u64_le()..entry.get_u64_le(), entry.get_u64_le()))?;
             ranges.into_iter().for_each(|(indices, records)| holes.push(indices, records));
         }
+
         Some(Summary { end, blocks, producers, pruned_below, transactions, holes })
     }
 }
@@ -85,7 +89,8 @@ fn get_transactions(bytes: &mut &[u8]) -> Option<TransactionIndex> {
     let get_start =
         |entry: &mut &[u8]| (Producer { id: entry.get_i64_le(), epoch: entry.get_i16_le() }, entry.get_u64_le());
     let ended = list(bytes, 27, |mut entry| {
-        let ((producer, first), end) = (get_start(&mut entry), entry.get_u64_le());
+        let (producer, first) = get_start(&mut entry);
+        let end = entry.get_u64_le();
         let decision = if entry.get_u8() == Decision::Commit as u8 { Decision::Commit } else { Decision::Abort };
         EndedTransaction { producer, first, end, decision }
     })?;

@@ -90,14 +90,17 @@ impl Summary {
         if self.pruned_below > self.end {
             self.drop_producers();
         }
-        self.transactions.take_if(|index| {
+        if let Some(index) = &mut self.transactions {
             index.cut(count);
-            index.is_empty()
-        });
+            if index.is_empty() {
+                self.transactions = None;
+            }
+        }
     }
 
     fn drop_producers(&mut self) {
-        (self.producers, self.pruned_below) = (Vec::new(), u64::MAX);
+        self.producers = Vec::new();
+        self.pruned_below = u64::MAX;
     }
 
     /// Returns the summary without any superseded producer batch.
@@ -129,7 +132,8 @@ impl Segment {
     /// or corrupt, or if its footer was written without a summary. Blocks to read the footer, or to
     /// scan a sealed file that has none.
     pub fn summary(&self) -> Result<Summary, StoreError> {
-        let (inner, count) = (self.inner(), self.acknowledged_end());
+        let inner = self.inner();
+        let count = self.acknowledged_end();
         // The footer is written before the summary is dropped from memory, so look at them in the opposite order.
         let in_memory = inner.summarizer.lock().summary(count);
         if in_memory.end == count || self.sealed_count().is_none() {

@@ -83,7 +83,8 @@ impl Summarizer {
         input: &mut Pieces<'a, impl Iterator<Item = &'a [u8]>>,
         mut bytes: Range<usize>,
     ) -> i64 {
-        let (mut index, mut max_ms) = (self.summary.end, i64::MIN);
+        let mut index = self.summary.end;
+        let mut max_ms = i64::MIN;
         while bytes.len() >= kafka::HEADER_BYTES
             && let Some(head) = input.read(bytes.start).and_then(|head| kafka::Header::decode(&head))
         {
@@ -98,6 +99,7 @@ impl Summarizer {
                 self.summary.transactions.get_or_insert_default().add(index, &head, &record);
             }
             self.summary.holes.push(index..index + head.span(), head.visible_count());
+
             index += head.span();
             bytes.start += head.total_bytes;
         }
@@ -173,7 +175,8 @@ struct Pieces<'a, I> {
 impl<'a, I: Iterator<Item = &'a [u8]>> Pieces<'a, I> {
     /// Returns the bytes at `position`, which must not precede the end of the previous read.
     fn read<const N: usize>(&mut self, position: usize) -> Option<[u8; N]> {
-        let (mut out, mut filled) = ([0; N], 0);
+        let mut out = [0; N];
+        let mut filled = 0;
         while filled < N {
             let available = self.piece.get(position + filled - self.piece_start..).unwrap_or_default();
             let length = available.len().min(N - filled);

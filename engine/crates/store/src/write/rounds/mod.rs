@@ -279,7 +279,9 @@ impl Tail {
     }
 
     fn switch_halves(&mut self, shared: &Shared) -> io::Result<()> {
-        let (journal, half, other) = (&shared.journal, self.half, 1 - self.half);
+        let journal = &shared.journal;
+        let half = self.half;
+        let other = 1 - self.half;
         for segment in &self.touched {
             segment.state().set_journaled(false);
         }
@@ -288,7 +290,8 @@ impl Tail {
         // The background thread may be blocked on a write that is queued here, so relying on it could deadlock.
         journal.release(other);
         journal.wait_for_half(other)?;
-        (self.half, self.position) = (other, other as u64 * self.half_bytes);
+        self.half = other;
+        self.position = other as u64 * self.half_bytes;
         Ok(())
     }
 
