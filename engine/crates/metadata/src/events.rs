@@ -121,12 +121,14 @@ impl Events {
 
     /// Adds a change that has just happened.
     pub fn record(&self, change: Change, subject: Option<Subject>) {
-        let (at_ms, replayed) = (now_ms(), !self.is_caught_up.load(Ordering::Relaxed));
+        let at_ms = now_ms();
+        let replayed = !self.is_caught_up.load(Ordering::Relaxed);
         let depth = match subject {
             None => 0,
             Some((_, None)) => 1,
             Some((_, Some(_))) => MERGE_DEPTH,
         };
+
         let mut list = self.list.lock();
         // Do not merge past an event without subjects, such as a node's restart. The failovers before and after it have
         // different causes, and should be listed separately.
@@ -138,6 +140,7 @@ impl Events {
             event.subjects.extend(subject);
             return;
         }
+
         if list.len() == EVENTS_MAX {
             list.pop_front();
         }
@@ -172,6 +175,7 @@ fn expected(state: &State, command: &Command) -> Vec<Expected> {
     let of_cluster = |change| vec![(0, change, None)];
     let of_topic = |change, name: &String| vec![(0, change, Some((name.clone(), None)))];
     let of_partition = |change, id: PartitionId| vec![(0, change, state.partition_by_id(id).map(subject))];
+
     match command {
         Command::RegisterNode { node_id: node, info } => match state.nodes.get(node) {
             None => of_cluster(Change::NodeJoined { node: *node }),
@@ -219,7 +223,8 @@ fn expected(state: &State, command: &Command) -> Vec<Expected> {
 
 fn of_closing(state: &State, item: usize, closing: &Closing) -> Vec<Expected> {
     let Some(info) = state.partition_by_id(closing.segment.uid.partition_id) else { return Vec::new() };
-    let (from, to) = (info.last().leader, closing.next.leader);
+    let from = info.last().leader;
+    let to = closing.next.leader;
     let ended = match info.last().phase {
         Phase::Open => (closing.hands_over && from != to).then_some(Change::HandedOver { node: from }),
         _ => Some(Change::FailedOver { from, to }),

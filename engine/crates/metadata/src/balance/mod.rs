@@ -103,7 +103,9 @@ pub fn plan_handovers(state: &State, leases: &Leases, load: impl Fn(PartitionId)
     });
     let (rotating, fixed): (Vec<_>, Vec<_>) =
         movable.partition(|(partition, _)| config(partition).rotation == Rotation::Always);
-    let (mut plan, mut staying) = (Plan::default(), Vec::new());
+
+    let mut plan = Plan::default();
+    let mut staying = Vec::new();
     for (group, steps_max) in [(fixed, STEPS_MAX), (rotating, if with_rotating { STEPS_MAX } else { 0 })] {
         let (partitions, mut led): (Vec<&PartitionInfo>, Vec<Led>) = group.into_iter().unzip();
         plan.is_partial |= leaders::balance(nodes.len(), &mut led, steps_max) == STEPS_MAX;
@@ -115,6 +117,7 @@ pub fn plan_handovers(state: &State, leases: &Leases, load: impl Fn(PartitionId)
             }
         }
     }
+
     // Otherwise a partition could be rolled over now, and again for a new leader in the next plan.
     if !plan.is_partial {
         replace_followers(state, leases, staying, &mut plan);
@@ -127,7 +130,8 @@ pub fn plan_handovers(state: &State, leases: &Leases, load: impl Fn(PartitionId)
 fn replace_followers(state: &State, leases: &Leases, partitions: Vec<&PartitionInfo>, plan: &mut Plan) {
     let mut next_sets: SmallMap<(NodeId, u32), Vec<Replica>> = SmallMap::new();
     let is_misplaced = |partition: &&PartitionInfo| {
-        let (last, config) = (partition.last(), &state.topic_of(partition).config);
+        let last = partition.last();
+        let config = &state.topic_of(partition).config;
         let next = next_sets
             .entry((last.leader, config.replicas))
             .or_insert_with(|| placement::next_replicas(state, leases, config.replicas, last.leader));

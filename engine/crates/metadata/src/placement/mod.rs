@@ -11,7 +11,7 @@ use walrus_common::types::{NodeId, Rotation};
 
 use self::ring::Ring;
 use crate::balance::Leases;
-use crate::state::{Command, Incarnation, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
+use crate::state::{Closing, Command, Incarnation, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
 
 /// Why a command cannot be placed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,34 +65,13 @@ pub fn fill_in(
                     live: 0,
                 });
             }
+
             let added = partitions.saturating_sub(topic.config.partitions) as usize;
             let in_turn =
                 assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &placer.leaders, turn, added);
             *placements = in_turn.map(|leader| placer.place(leader)).collect::<Result<_, _>>()?;
         }
-        Command::SealAndOpen { closings, .. } => {
-            let is_alone = closings.len() == 1;
-            let mut placers = SmallMap::new();
-            for closing in closings {
-                let Some(partition) = partition_of(state, closing.segment)? else { continue };
-                let config = &state.topic_of(partition).config;
-                let placer =
-                    placers.entry(config.replicas).or_insert_with(|| Placer::new(state, live, full, config.replicas));
-                let leaders = &placer.leaders;
-                let last = partition.last();
-                // A leader that is stopping, has failed or is stuck must not lead the next segment.
-                let may_stay = !closing.hands_over && last.phase == Phase::Open;
-                let requested = Some(closing.next.leader).filter(|node_id| may_stay && leaders.contains(node_id));
-                let next = match config.rotation {
-                    _ if requested.is_some() => requested,
-                    Rotation::Balance if may_stay && leaders.contains(&last.leader) => Some(last.leader),
-                    Rotation::Always if is_alone => next_leader(leaders, last.leader),
-                    // Spread partitions that move together over several nodes.
-                    _ => another_leader(led.get_or_insert_with(|| leader_counts(state)), leaders, last.leader),
-                };
-                closing.next = placer.place(next.unwrap_or_default())?;
-            }
-        }
+        Command::SealAndOpen { closings, .. } => place_successors(closings, state, live, full, led)?,
         Command::BeginSeal { segments, recoverers } => {
             for at in &*segments {
                 partition_of(state, *at)?;
@@ -104,6 +83,39 @@ pub fn fill_in(
                 .ok_or(PlacementError::TooFewNodes { needed: 1, live: 0 })?;
         }
         _ => {}
+    }
+    Ok(())
+}
+
+/// Chooses the leader and the replicas of the segment that follows each of `closings`.
+fn place_successors(
+    closings: &mut [Closing],
+    state: &State,
+    live: &LiveNodes,
+    full: &BTreeSet<NodeId>,
+    led: &mut Option<LeaderCounts>,
+) -> Result<(), PlacementError> {
+    let is_alone = closings.len() == 1;
+    let mut placers = SmallMap::new();
+    for closing in closings {
+        let Some(partition) = partition_of(state, closing.segment)? else { continue };
+        let config = &state.topic_of(partition).config;
+        let placer = placers.entry(config.replicas).or_insert_with(|| Placer::new(state, live, full, config.replicas));
+
+        let leaders = &placer.leaders;
+        let last = partition.last();
+        // A leader that is stopping, has failed or is stuck must not lead the next segment.
+        let may_stay = !closing.hands_over && last.phase == Phase::Open;
+        let requested = Some(closing.next.leader).filter(|node_id| may_stay && leaders.contains(node_id));
+        let next = match config.rotation {
+            _ if requested.is_some() => requested,
+            Rotation::Balance if may_stay && leaders.contains(&last.leader) => Some(last.leader),
+            Rotation::Always if is_alone => next_leader(leaders, last.leader),
+            // Spread partitions that move together over several nodes.
+            _ => another_leader(led.get_or_insert_with(|| leader_counts(state)), leaders, last.leader),
+        };
+
+        closing.next = placer.place(next.unwrap_or_default())?;
     }
     Ok(())
 }
@@ -169,14 +181,17 @@ fn candidates(
     full: &BTreeSet<NodeId>,
     replication_factor: u32,
 ) -> (LiveNodes, BTreeSet<NodeId>) {
-    let (staying, needed) = (staying_nodes(state, live), write_quorum(replica_count(state, replication_factor)));
+    let staying = staying_nodes(state, live);
+    let needed = write_quorum(replica_count(state, replication_factor));
     // Use leaving nodes while too few others are alive. Their replicas are moved before they are removed.
     let mut live = if staying.len() < needed { live.clone() } else { staying };
+
     if live.keys().filter(|node_id| !full.contains(node_id)).count() >= needed {
         live.retain(|node_id, _| !full.contains(node_id));
         let leaders = live.keys().copied().collect_ordered();
         return (live, leaders);
     }
+
     let full_nodes: BTreeSet<NodeId> = live.keys().copied().filter(|node_id| full.contains(node_id)).collect_ordered();
     let leaders = if full_nodes.is_empty() { live.keys().copied().collect_ordered() } else { full_nodes };
     (live, leaders)

@@ -73,6 +73,7 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
             return;
         }
         tracker.commands = state.commands;
+
         if let Outcome::Created(id) = outcome {
             // Each of the topic's partitions has taken one command number as its id.
             tracker.partitions.extend((id.0..=state.commands).map(PartitionId));
@@ -86,6 +87,7 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
         if let (Command::SealAndOpen { closings, .. }, Outcome::Applied(_)) = (command, outcome) {
             tracker.deposed = closings.iter().find_map(|closing| leader(state, closing.segment.uid));
         }
+
         if matches!(
             command,
             Command::SetReplicas { .. }

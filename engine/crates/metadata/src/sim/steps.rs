@@ -3,7 +3,7 @@
 use walrus_common::sim::steps::{Holder, Step, is_first_to_apply, node, segment};
 use walrus_common::types::{Durability, NodeId, PartitionId, SegmentUid};
 
-use crate::state::{Command, Outcome, State};
+use crate::state::{Closing, Command, Outcome, State};
 
 /// Records the steps of `command`. Only the first node to apply it is recorded.
 pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
@@ -25,7 +25,7 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
         }
         (Command::SealAndOpen { closings, .. }, Outcome::Applied(done)) => {
             for (closing, _) in closings.iter().zip(done).filter(|(_, done)| **done) {
-                let (at, count, possible_loss) = (closing.segment, closing.count, closing.possible_loss);
+                let Closing { segment: at, count, possible_loss, .. } = *closing;
                 segment(NodeId::NONE, at.uid, Step::Sealed { epoch: at.epoch, count, possible_loss });
                 opened(state, at.uid.partition_id);
             }

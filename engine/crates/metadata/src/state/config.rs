@@ -309,8 +309,11 @@ impl TopicConfig {
     /// Returns the settings as they are shown to an operator: with the values in effect for new segments.
     #[must_use]
     pub fn effective(&self) -> TopicConfig {
-        let (durability, segment_bytes) = (self.effective_durability(), self.effective_segment_bytes());
-        TopicConfig { durability, segment_bytes, ..self.clone() }
+        TopicConfig {
+            durability: self.effective_durability(),
+            segment_bytes: self.effective_segment_bytes(),
+            ..self.clone()
+        }
     }
 
     /// Returns the rules for appends. As in Kafka, the minimum number of replicas is at most the replication factor.

@@ -31,8 +31,13 @@ pub fn topic_config(replicas: u32) -> TopicConfig {
 
 /// Returns the command that creates a topic with [`topic_config`], before the Raft leader has placed it.
 pub fn create_topic(name: &str, replicas: u32) -> Command {
-    let (config, placement) = (topic_config(replicas), Placement::default());
-    Command::CreateTopic { name: name.into(), config, placement, others: Vec::new(), at_ms: 0 }
+    Command::CreateTopic {
+        name: name.into(),
+        config: topic_config(replicas),
+        placement: Placement::default(),
+        others: Vec::new(),
+        at_ms: 0,
+    }
 }
 
 /// Returns a new partition with id 1 and three replicas. Its only segment is open and has not been placed.

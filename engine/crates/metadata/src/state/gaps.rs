@@ -95,7 +95,9 @@ impl State {
     pub(super) fn accept_losses(&mut self, id: PartitionId, losses: u64) -> bool {
         let Some(partition) = self.partitions.get_mut(&id) else { return false };
         partition.accepted_losses = partition.accepted_losses.max(losses.min(partition.losses));
-        partition.before_loss.take_if(|_| partition.accepted_losses == partition.losses);
+        if partition.accepted_losses == partition.losses {
+            partition.before_loss = None;
+        }
         true
     }
 }
@@ -138,7 +140,8 @@ impl PartitionInfo {
     pub(crate) fn truncate_sealed(&mut self, index: usize, left: u64) {
         let segment = &self.segments[index];
         let Phase::Sealed { count, bytes, at_ms } = segment.phase else { return };
-        let (from, next) = (segment.base_offset + left, segment.base_offset + count);
+        let from = segment.base_offset + left;
+        let next = segment.base_offset + count;
         let bytes = (u128::from(bytes) * u128::from(left) / u128::from(count.max(1))) as u64;
         self.segments.edit(index, |segment| segment.phase = Phase::Sealed { count: left, bytes, at_ms });
         if left == 0 {

@@ -180,14 +180,12 @@ impl PartitionInfo {
     /// Returns a copy that has other `segments`, such as an excerpt from [`Segments::changed_since`].
     #[must_use]
     pub fn with_segments(&self, segments: Segments) -> Self {
-        let (topic, cursors, lost) = (self.topic.clone(), self.cursors.clone(), self.lost.clone());
-        let compaction = self.compaction.clone();
         PartitionInfo {
-            topic,
+            topic: self.topic.clone(),
             segments,
-            cursors,
-            lost,
-            compaction,
+            cursors: self.cursors.clone(),
+            lost: self.lost.clone(),
+            compaction: self.compaction.clone(),
             holes: self.holes.clone(),
             offloaded: self.offloaded.clone(),
             before_loss: self.before_loss.clone(),
@@ -229,6 +227,7 @@ impl State {
         let gap = (closing.possible_loss || partition.skips_ahead)
             .then(|| self.topic_of(partition).config.gap_end(partition.last(), closing));
         let mut next = open_segment(&self.topic_of(partition).config, &closing.next, at_ms);
+
         let Some(partition) = self.last_at(closing.segment) else { return false };
         partition.changed = changed;
         let Some(mut last) = partition.segments.pop() else { return false };
@@ -238,6 +237,7 @@ impl State {
         next.number = last.number + 1;
         next.base_offset = tail;
         next.epoch = last.epoch.next();
+
         if let Some(producers) = &closing.producers {
             partition.record_producers(last.number, producers.clone(), at_ms);
         }
@@ -252,6 +252,7 @@ impl State {
             partition.segments.push(last);
         }
         partition.segments.push(next);
+
         if std::mem::take(&mut partition.skips_ahead) {
             partition.skip_ahead(partition.last().number + SEGMENTS_SKIPPED);
         }

@@ -24,8 +24,10 @@ impl SealTimes {
     /// tolerated clock skew is at most an eighth of it.
     pub fn of(info: &PartitionInfo, now_ms: u64, limit_ms: u64) -> Self {
         let skew_ms = SKEW_MS_MAX.min(limit_ms / 8);
-        let (mut ended, mut last_is_known) = (Vec::with_capacity(info.segments.len()), false);
-        let (mut latest, mut waiting) = (0, Vec::new());
+        let mut ended = Vec::with_capacity(info.segments.len());
+        let mut last_is_known = false;
+        let mut latest = 0;
+        let mut waiting = Vec::new();
         let mut observe = |time: u64, end: Option<Offset>| {
             waiting.extend(end);
             let plausible = time <= now_ms + skew_ms && time + skew_ms >= latest;
@@ -35,12 +37,14 @@ impl SealTimes {
             }
             plausible
         };
+
         for segment in &info.segments {
             last_is_known = observe(segment.opened_at_ms, None);
             if let Phase::Sealed { count, at_ms, .. } = segment.phase {
                 observe(at_ms, Some(segment.base_offset + count));
             }
         }
+
         ended.extend(waiting.into_iter().map(|end| (end, now_ms)));
         SealTimes { ended, last_is_known }
     }

@@ -147,21 +147,27 @@ impl PartitionInfo {
     /// Makes `replica` the only replica of each sealed segment, and cuts the segment to the records that it holds.
     /// Returns the resulting gaps.
     fn keep_sealed(&mut self, replica: &Replica, held: &Holdings) -> Vec<Loss> {
-        let (mut missing, mut index): (Vec<Loss>, usize) = (Vec::new(), 0);
+        let mut missing: Vec<Loss> = Vec::new();
+        let mut index = 0;
         while let Phase::Sealed { count, .. } = self.segments[index].phase {
-            self.segments
-                .edit(index, |segment| (segment.replicas, segment.incomplete) = (vec![replica.clone()], Vec::new()));
+            self.segments.edit(index, |segment| {
+                segment.replicas = vec![replica.clone()];
+                segment.incomplete = Vec::new();
+            });
+
             let segment = &self.segments[index];
             // A segment has one writer, so a file holds a prefix of it even if the node is not listed as a replica.
             let left = held.files.get(&segment.uid(self.id)).map_or(0, |(records, _)| *records);
             if left < count {
-                let (from, next) = (segment.base_offset + left, segment.base_offset + count);
+                let from = segment.base_offset + left;
+                let next = segment.base_offset + count;
                 match missing.last_mut() {
                     Some(last) if last.next == from => last.next = next,
                     _ => missing.push(Loss { from, next, exact: true }),
                 }
                 self.truncate_sealed(index, left);
             }
+
             // A segment without records has left the chain.
             index += usize::from(left > 0 || count == 0);
         }

@@ -78,14 +78,17 @@ impl Layout {
         let ids: Vec<NodeId> = state.nodes.keys().copied().collect();
         let rack = |node_id| ids.iter().take_while(|other| !state.share_rack(node_id, **other)).count();
         let mut nodes: Vec<Disk> = ids.iter().map(|id| Disk { node_id: *id, rack: rack(*id), bytes: 0 }).collect();
+
         let mut segments = Vec::new();
         // The newest segment stands in for the clock, which would differ between nodes.
         let now_ms = state.partitions.values().map(|partition| partition.last().opened_at_ms).max().unwrap_or(0);
         for partition in state.partitions.values() {
-            let (config, oldest) = (&state.topic_of(partition).config, &partition.segments[0]);
+            let config = &state.topic_of(partition).config;
+            let oldest = &partition.segments[0];
             let has_limit = config.retention_ms.is_some() || config.retention_bytes.is_some();
             let is_trimmed = has_limit && oldest.base_offset.0 > 0 || partition.evicted().is_some();
             let is_short_lived = is_trimmed && now_ms.saturating_sub(oldest.opened_at_ms) < SHORT_LIFE_MS;
+
             for segment in &partition.segments {
                 let Phase::Sealed { bytes, .. } = segment.phase else { continue };
                 let existing = segment.replicas.iter().filter(|replica| state.exists(replica));
@@ -132,7 +135,8 @@ impl Layout {
                 staying.filter(|holder| self.nodes[**holder].rack == self.nodes[node].rack).count()
             };
             let rack_gain = neighbours(from).checked_sub(neighbours(to))?;
-            let (high, low) = (self.nodes[from].bytes, self.nodes[to].bytes);
+            let high = self.nodes[from].bytes;
+            let low = self.nodes[to].bytes;
             let evens_out = segment.bytes > 0 && low + segment.bytes + high / MARGIN_DIVISOR < high;
             (rack_gain > 0 || evens_out).then_some(((from, to), (rack_gain, Reverse(low), high)))
         });

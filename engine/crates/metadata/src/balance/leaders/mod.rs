@@ -118,7 +118,8 @@ impl Planner<'_> {
 
     /// Returns all pairs of nodes whose `measure` differs, as (higher, lower), starting with the extremes.
     fn pairs(&self, measure: impl Fn(Total) -> u64) -> Vec<(usize, usize)> {
-        let (nodes, of) = (0..self.totals.len(), |node: usize| measure(self.totals[node]));
+        let nodes = 0..self.totals.len();
+        let of = |node: usize| measure(self.totals[node]);
         let all = nodes.clone().flat_map(|from| nodes.clone().map(move |to| (from, to)));
         let mut pairs: Vec<(usize, usize)> = all.filter(|(from, to)| of(*from) > of(*to)).collect();
         pairs.sort_cold_by_key(|(from, to)| (Reverse(of(*from)), of(*to)));
@@ -129,7 +130,8 @@ impl Planner<'_> {
     fn step_within(&self, topic: usize) -> Option<Step> {
         let led = &self.topics[topic];
         let rank = |node: &usize| (led[*node].len(), self.totals[*node]);
-        let (from, to) = ((0..led.len()).max_by_key(rank)?, (0..led.len()).min_by_key(rank)?);
+        let from = (0..led.len()).max_by_key(rank)?;
+        let to = (0..led.len()).min_by_key(rank)?;
         if led[from].len() < led[to].len() + 2 {
             return None;
         }
@@ -140,8 +142,10 @@ impl Planner<'_> {
     /// Lowers the second term without raising the first.
     fn step_by_load(&self) -> Option<Step> {
         self.pairs(|total| total.load).into_iter().find_map(|(from, to)| {
-            let (high, low) = (self.totals[from].load, self.totals[to].load);
+            let high = self.totals[from].load;
+            let low = self.totals[to].load;
             let shift_max = (high - low).checked_sub(high.div_ceil(LOAD_MARGIN_DIVISOR))?;
+
             let steps = self.topics.iter().enumerate().flat_map(|(topic, led)| {
                 let alone = (led[from].len() > led[to].len()).then_some(None);
                 let swap = led[to].iter().copied().min_by_key(|take| self.load(*take)).map(Some);
@@ -149,8 +153,10 @@ impl Planner<'_> {
                 let takes = swap.into_iter().chain(alone);
                 takes.flat_map(move |take| led[from].iter().map(move |give| Step { topic, to, give: *give, take }))
             });
+
             let worthwhile = steps.filter_map(|step| {
-                let (given, taken) = (self.load(step.give), step.take.map_or(0, |take| self.load(take)));
+                let given = self.load(step.give);
+                let taken = step.take.map_or(0, |take| self.load(take));
                 let is_clear = given > 0 && given >= SWAP_RATIO * taken && given - taken <= shift_max;
                 is_clear.then(|| (step, self.gain(from, to, given - taken)))
             });

@@ -119,9 +119,11 @@ impl State {
     /// Returns `None`, and changes nothing, if the step is stale.
     fn try_compact(&mut self, partition_id: PartitionId, steps: u64, step: &CompactionStep) -> Option<()> {
         let partition = self.partition_by_id(partition_id).filter(|partition| partition.compaction.steps == steps)?;
-        let (configured, losses) = (self.topic_of(partition).configured, partition.losses);
+        let configured = self.topic_of(partition).configured;
+        let losses = partition.losses;
         let claim = partition.compaction.claim.as_deref();
         let valid = claim.filter(|claim| (claim.configured, claim.losses) == (configured, losses));
+
         let mut next = CompactionState { steps: steps + 1, claim: None, ..partition.compaction.clone() };
         let mut swap = None;
         match step {
@@ -144,7 +146,8 @@ impl State {
             }
             CompactionStep::Finish { cleaned_end, cleaned } => {
                 valid.filter(|_| cleaned.len() <= CLEANED_MAX)?;
-                (next.cleaned_end, next.cleaned) = (*cleaned_end, cleaned.clone());
+                next.cleaned_end = *cleaned_end;
+                next.cleaned = cleaned.clone();
             }
             CompactionStep::Overtake { version } => {
                 next.claim = Some(Box::new(valid?.clone()));
@@ -153,11 +156,13 @@ impl State {
             CompactionStep::Offload { offloaded, .. } => _ = valid.filter(|_| offloaded.attempt.version == steps)?,
             CompactionStep::Release => _ = claim?,
         }
+
         let partition = self.partitions.get_mut(&partition_id)?;
         if next.output() != partition.compaction.output() {
             partition.changed = self.commands;
         }
         partition.compaction = next;
+
         if let CompactionStep::Offload { offloaded, evict_before, batches } = step {
             partition.offload(offloaded);
             let evictable_end = partition.evictable_end(&self.topics[&partition.topic].config);
@@ -168,6 +173,7 @@ impl State {
             partition.segments.trim(evicted);
             partition.changed = self.commands;
         }
+
         if let (Some((output, inputs)), CompactionStep::Swap { end, holes, .. }) = (swap, step) {
             partition.holes.replace(output.base_offset..*end, holes);
             // The output has holes in the place of its gaps, and a count must not subtract both.
@@ -199,6 +205,7 @@ impl State {
         if !is_durable {
             return None;
         }
+
         let mut output = SegmentInfo { replicas, incomplete, ..output.clone() };
         // Retention may have trimmed the first input.
         let first = partition.segments.index_of(output.number)?;
@@ -212,6 +219,7 @@ impl State {
             if index > first {
                 output.max_time_ms = Some(output.time_bound_ms().max(input.time_bound_ms()));
             }
+
             offset += count;
             if offset == end {
                 output.phase = Phase::Sealed { count: end - output.base_offset, bytes, at_ms };

@@ -173,7 +173,9 @@ impl PartitionInfo {
     /// Forgets the manifest, which deletes the evicted records.
     pub(super) fn drop_offloaded(&mut self) {
         self.log_start_offset = self.first_local_offset();
-        (self.offloaded, self.before_loss, self.evicted_batches) = (None, None, None);
+        self.offloaded = None;
+        self.before_loss = None;
+        self.evicted_batches = None;
         self.drop_passed_gaps();
     }
 }

@@ -144,13 +144,16 @@ impl Segments {
 
     /// Changes the segment at `index`, which must keep its number.
     pub fn edit<R>(&mut self, index: usize, change: impl FnOnce(&mut SegmentInfo) -> R) -> R {
-        let (before, mut after) = (Arc::clone(&self.list[index]), self[index].clone());
+        let before = Arc::clone(&self.list[index]);
+        let mut after = self[index].clone();
         let result = change(&mut after);
         assert_eq!(after.number, before.number, "an edit keeps the order of the chain");
+
         let after = Arc::new(after);
         self.subtract(&before);
         self.add(&after);
         self.list[index] = after;
+
         // Every excerpt includes what was the last segment.
         if index + 1 < self.len() {
             if self.edited.len() == EDITS_MAX {
@@ -191,9 +194,14 @@ impl Segments {
     }
 
     fn of(segments: impl ExactSizeIterator<Item = Arc<SegmentInfo>>) -> Self {
-        let (list, replica_sets) = (VecDeque::with_capacity(segments.len()), Vec::with_capacity(1));
-        let mut chain =
-            Segments { list, replica_sets, sealed_bytes: 0, history: new_history(), edits: 0, edited: VecDeque::new() };
+        let mut chain = Segments {
+            list: VecDeque::with_capacity(segments.len()),
+            replica_sets: Vec::with_capacity(1),
+            sealed_bytes: 0,
+            history: new_history(),
+            edits: 0,
+            edited: VecDeque::new(),
+        };
         segments.for_each(|segment| chain.push_shared(segment));
         chain
     }
