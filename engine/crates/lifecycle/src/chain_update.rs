@@ -30,9 +30,13 @@ pub(crate) fn follow(
         chain.log_start_offset = info.first_offset();
         chain.evicted = Evicted::of(info);
         chain.gaps.clone_from(&info.lost);
-        (chain.transactions, chain.losses, chain.swaps) = (info.transactions, info.losses, info.compaction.swaps);
+        chain.transactions = info.transactions;
+        chain.losses = info.losses;
+        chain.swaps = info.compaction.swaps;
+
         let trimmed = chain.segments.partition_point(|entry| entry.number < info.segments[0].number);
         removed.extend(chain.segments.drain(..trimmed));
+
         let mut old = chain.segments.split_off(chain.segments.partition_point(|entry| entry.number < complete_from));
         for segment in &info.segments {
             if segment.number < complete_from {
@@ -40,9 +44,12 @@ pub(crate) fn follow(
                 let entry = &mut chain.segments[index.expect("an earlier pass has added the segment")];
                 let known = (entry.rewrite == segment.rewrite).then(|| entry.clone());
                 let before = std::mem::replace(entry, follow_segment(log, partition, segment, known, &mut unwanted));
-                removed.extend((before.rewrite != segment.rewrite).then_some(before));
+                if before.rewrite != segment.rewrite {
+                    removed.push(before);
+                }
                 continue;
             }
+
             let mut entry = None;
             while let Some(next) = old.pop_front_if(|next| next.number <= segment.number) {
                 if next.uid(info.id) == segment.uid(info.id) {
@@ -55,13 +62,16 @@ pub(crate) fn follow(
             chain.segments.push_back(follow_segment(log, partition, segment, entry, &mut unwanted));
         }
         removed.extend(old);
+
         if cfg!(debug_assertions) {
             info.segments.iter().for_each(|segment| chain.check_segment(info.id, segment.number));
         }
+
         let output = info.compaction.output().filter(|output| log.replicas().is_named(&output.replicas));
         let before = std::mem::replace(&mut chain.output, output.map(|output| output.uid(info.id)));
         unwanted.extend(before.filter(|uid| chain.output != Some(*uid) && chain.entry(*uid).is_none()));
     });
+
     if let Some(state) = partition.used_transactions() {
         state.writes().advance_to(info.last().number);
     }
@@ -114,6 +124,7 @@ fn follow_segment(
     });
     entry.epoch = segment.epoch;
     entry.base_offset = segment.base_offset;
+
     if let Phase::Sealed { count, .. } = segment.phase {
         let named = log.replicas().is_named(&segment.replicas);
         let before = entry.sealed_count.replace(count);
@@ -122,12 +133,14 @@ fn follow_segment(
             log.replicas().remove(entry.uid(partition.id));
             entry.segment = None;
         }
+
         let fresh = before.is_none();
         if fresh {
             entry.segment = end(log, partition, segment, count, entry.segment.take());
         } else if named && entry.segment.is_none() {
             entry.segment = Some(log.store().sealed(segment_spec(partition.id, &partition.config(), segment), count));
         }
+
         // Discard the local replica if the segment was just sealed without this node, or if the replica has moved away.
         // A file that repair is still fetching matches neither case and must be kept: it is not attached to the chain,
         // and joins the replica set only once it is complete.

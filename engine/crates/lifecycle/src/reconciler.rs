@@ -108,6 +108,7 @@ pub async fn run(log: Arc<Log>) {
     tokio::pin!(stopped);
     let mut seen = Seen::default();
     let owned = Arc::new(Owned::default());
+
     loop {
         let index = *applied.borrow_and_update();
         let reconciled = seen.partitions;
@@ -133,6 +134,7 @@ pub async fn run(log: Arc<Log>) {
                 seen.chains.values_mut().for_each(|version| *version = ChainVersion::default());
             }
         }
+
         log.mark_reconciled(index);
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
@@ -202,6 +204,7 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
             unwanted.append(&mut remove(log, &partition));
         }
     }
+
     let mut work = Work::default();
     for Changed { info, complete_from, config } in changes.partitions {
         let partition = log.partitions().by_id(info.id).unwrap_or_else(|| {
@@ -213,6 +216,7 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
         unwanted.append(&mut chain_update::follow(log, &partition, &info, complete_from));
         follow_last(log, owned, &partition, info, &mut work);
     }
+
     // Remove the replicas of all partitions in one batch, because writers wait while the removal is fsynced. Do it
     // before opening segments, because those may need the disk space.
     removal::discard(log, &unwanted);
@@ -233,6 +237,7 @@ fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: 
     let last = info.last();
     let at = SegmentAt { uid: SegmentUid { partition_id: partition.id, number: last.number }, epoch: last.epoch };
     let mine = last.leader == me && last.leader_incarnation == incarnation_id;
+
     match last.phase {
         Phase::Open if mine && is_led(partition, last.number) => load_open_transactions(log, partition),
         Phase::Open if mine => {
@@ -275,7 +280,8 @@ fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: 
 /// `stable_before` only if they are loaded, and a leader that serves no transactional request would never load them.
 fn load_open_transactions(log: &Arc<Log>, partition: &Arc<Partition>) {
     if try_last_stable_offset(partition).is_none() {
-        let (log, partition) = (Arc::clone(log), Arc::clone(partition));
+        let log = Arc::clone(log);
+        let partition = Arc::clone(partition);
         tokio::spawn(async move { last_stable_offset(&log, &partition).await });
     }
 }
@@ -322,7 +328,8 @@ fn open_replicas(log: &Arc<Log>, mut replicas: Vec<SegmentSpec>) {
     let threads = replicas.len().min(OPENERS);
     let replicas = Arc::new(Mutex::new(replicas));
     for _ in 0..threads {
-        let (log, replicas) = (Arc::clone(log), Arc::clone(&replicas));
+        let log = Arc::clone(log);
+        let replicas = Arc::clone(&replicas);
         let next = move || replicas.lock().pop();
         exec::spawn_blocking(move || {
             while let Some(spec) = next() {
@@ -363,9 +370,14 @@ fn queue_for(log: &Log, owned: &Owned, node_id: NodeId) -> Arc<ReplicaQueue> {
     let mut queues = owned.queues.lock();
     let queue = queues.entry(node_id).or_insert_with(|| {
         let queue = Arc::new(ReplicaQueue::new(node_id, log.context().config.write_buffer_bytes));
-        let (led, peers) = (Arc::clone(log.led()), log.context().peers.clone());
-        let (metadata, shutdown) = (log.context().metadata.clone(), log.context().shutdown.clone());
-        Sender { queue: Arc::clone(&queue), led, peers, metadata, shutdown }.spawn();
+        Sender {
+            queue: Arc::clone(&queue),
+            led: Arc::clone(log.led()),
+            peers: log.context().peers.clone(),
+            metadata: log.context().metadata.clone(),
+            shutdown: log.context().shutdown.clone(),
+        }
+        .spawn();
         queue
     });
     Arc::clone(queue)
@@ -380,11 +392,13 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
     if !late.is_empty() {
         decline(log, late.iter().map(Opening::at).collect());
     }
+
     let segments: Vec<(Segment, bool)> = openings.iter().map(|opening| (opening.segment.clone(), true)).collect();
     if let Err(error) = log.replicas().register(&segments, None) {
         tracing::error!(%error, "failed to open segments; requesting their recovery");
         return decline(log, openings.iter().map(Opening::at).collect());
     }
+
     let mut busy = Vec::new();
     for Opening { partition, info, segment, leading } in openings {
         if follows_full_segment(&info, &segment) {
@@ -394,8 +408,10 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
             log.led().insert(&segment, &leading);
             leading.announce(&segment);
         }
+
         partition.take_cursors(&info);
         partition.change(|chain| lead(log, chain, segment.clone(), info.last()));
+
         // The settings may have changed since the metadata opened the segment.
         reconfigure::roll_over_if_outdated(log, &partition, &partition.config(), info.last());
         retention::rolled_over(log, &partition);
@@ -405,6 +421,7 @@ fn open(log: &Arc<Log>, openings: Vec<Opening>) {
             rollover::start(log, &partition, &segment, None);
         }
     }
+
     // Create the files of the busy partitions now, so that their next append does not have to wait for that. The other
     // segments may stay empty, so their files are created on demand.
     exec::spawn_blocking(move || busy.iter().for_each(Segment::make_file_ahead));

@@ -134,6 +134,7 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
     if !has_limit && partition.chain().log_start_offset == Offset(0) {
         return None;
     }
+
     // `led_segment` also returns the segment of a leader whose disk is full and rejects appends. Retention must run
     // there, because it frees space.
     let open = partition.led_segment()?;
@@ -141,11 +142,13 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
     let open_time_ms = Some(open.max_time_ms(open.committed()));
     // `None` unless the wall clock has been steady for long enough.
     let now_ms = config.effective_retention_ms().and_then(|limit| clock?.trusted(limit));
+
     let plan = log.context().metadata.view(|state| {
         // Stop if `open` is no longer the last segment, as can happen after a pause. It would be counted twice: once in
         // `open_bytes`, and once among the sealed segments.
         let info = state.partition_by_id(partition.id).filter(|info| info.last().number == open.spec().uid.number)?;
         let TopicInfo { config, configured, .. } = state.topic_of(info);
+
         // Retention by size and age does not apply to a mirror. Consumers that move over from the source must find
         // their records here, so a mirror deletes only what its source has deleted.
         let applies = |_: &u64| !config.is_mirror();
@@ -158,6 +161,7 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
         let by_age = timed.filter(|_| info.evicted().is_none());
         let by_age = by_age.and_then(|(limit, now_ms)| too_old(info, limit, max_ahead_ms(config), now_ms));
         let upto = by_size.max(by_age).max(deleted(info));
+
         // The command carries the version of the settings. If they change before it is applied, the metadata rejects
         // it, so that no records are deleted under the old retention.
         let trim = upto.map(|upto| Command::Trim { partition_id: partition.id, upto, configured: Some(*configured) });
@@ -165,6 +169,7 @@ fn plan(log: &Log, partition: &Partition, clock: Option<&WallClock>) -> Option<P
         Some((trim, timed.map_or(Age::Young, |(limit, now_ms)| age(info, limit, open_time_ms, now_ms)), is_deleted))
     });
     let (trim, age, is_deleted) = plan?;
+
     let may_go = age == Age::Old || is_deleted && open_bytes >= DELETED_BYTES_MIN;
     // Only sealed segments can be trimmed, so roll over even though the segment is not full.
     let roll_over = (age == Age::Unknown || may_go && open.committed() > 0).then_some(open);

@@ -121,23 +121,27 @@ impl Balancer {
     async fn round(&mut self, log: &Arc<Log>, leases: &Leases) -> JobResult {
         let nodes = log.context().metadata.view(|state| leases.usable(state));
         let reports = brief_reports(log, nodes.keys().copied().collect_ordered(), true).await;
-        let (now, interval) = (Instant::now(), pacing::interval(&log.context().config));
+        let now = Instant::now();
+        let interval = pacing::interval(&log.context().config);
         log.context()
             .metadata
             .view(|state| self.loads.observe(state, reports.values().flat_map(|report| &report.led), now));
+
         // On a slow disk, a handover would pause its partition for several long fsyncs. A node that has given up its
         // lease takes no part, and must not keep the others from balancing.
         let is_fast = log.context().metadata.slow_nodes().iter().all(|(node_id, _)| !nodes.contains_key(node_id));
         if self.stability.observe(all_running(nodes.clone(), &reports).filter(|_| is_fast), now)
             < Duration::from_millis(log.context().config.balance_delay_ms)
         {
-            (self.backoff, self.has_caught_up) = (Backoff::default(), false);
+            self.backoff = Backoff::default();
+            self.has_caught_up = false;
             self.balanced = None;
             return Ok(Outcome::Postponed);
         }
         if !self.backoff.is_over(interval, now) {
             return Ok(Outcome::Postponed);
         }
+
         let basis = log.context().metadata.view(|state| Basis::new(state, nodes, self.loads.busy()));
         // Count this round as a balanced check only if it considers every node. `cluster rebalance` waits for that
         // count. If a node that has just joined were left out, the command would report success although that node
@@ -152,6 +156,7 @@ impl Balancer {
             Some((_, at)) if now - *at < basis.pause(interval) => return Ok(Outcome::Postponed),
             _ => {}
         }
+
         let plan = log
             .context()
             .metadata
@@ -163,6 +168,7 @@ impl Balancer {
         } else {
             count_check();
         }
+
         if !request(log, plan.handovers).await {
             return Err("a node has not handed over its partitions; the log names it".into());
         }

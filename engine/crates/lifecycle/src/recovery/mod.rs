@@ -12,6 +12,7 @@
 //! The end is decided at most once per epoch. A recoverer that has lost its decision, for example in a restart, needs a
 //! new epoch from `BeginSeal`.
 
+mod seal;
 mod sources;
 pub mod write_back;
 
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::{Epoch, NodeId, Offset, SegmentUid};
+use walrus_common::types::{Epoch, NodeId, SegmentUid};
 use walrus_metadata::state::{Closing, Command, Phase, Replica, SegmentAt};
 use walrus_partitions::Log;
 use walrus_partitions::producer_replay::filter_for_seal;
@@ -37,6 +38,8 @@ use walrus_partitions::rpc::messages::{NOT_OPEN_YET, ReplicaRequest, ReplicaResp
 use walrus_partitions::rpc::{call, declared_dead};
 use walrus_raft::MetadataError;
 use walrus_store::SegmentSpec;
+
+use self::seal::{close_at_once, close_without_quorum};
 
 /// Delay before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -109,18 +112,21 @@ pub(crate) async fn run(log: Arc<Log>, running: Recoveries, recoveries: Vec<Reco
     let mut tasks: JoinSet<TaskResult> = JoinSet::new();
     let stopped = log.context().shutdown.stopped();
     tokio::pin!(stopped);
+
     let mut proposing = false;
     loop {
         states.retain(|_, state| is_mine(&log, state.at()));
         if states.is_empty() {
             return;
         }
+
         ask(&log, &mut states, &mut tasks);
         skip_dead_nodes(&mut states, &declared_dead(&log));
         decide(&log, &mut states, &mut tasks);
         if !proposing {
             proposing = propose(&log, &states, &mut tasks);
         }
+
         tokio::select! {
             Some(found) = tasks.join_next() => match found {
                 Ok(TaskResult::Answers { node_id, segments, answers }) => {
@@ -211,7 +217,8 @@ impl State {
 }
 
 fn is_mine(log: &Log, at: SegmentAt) -> bool {
-    let (node_id, incarnation_id) = (log.context().config.node_id, log.context().metadata.incarnation_id());
+    let node_id = log.context().config.node_id;
+    let incarnation_id = log.context().metadata.incarnation_id();
     log.context().metadata.view(|state| {
         state.partition_by_id(at.uid.partition_id).is_some_and(|partition| {
             let last = partition.last();
@@ -232,6 +239,7 @@ fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut Join
             }
         }
     }
+
     for (node_id, questions) in by_node {
         let log = Arc::clone(log);
         tasks.spawn(async move {
@@ -343,6 +351,7 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
         if !state.avoid_bad_sources(&unreachable) && !injected_bugs::is_on(Bug::CopiedBeforeAllReplied) {
             continue;
         }
+
         let Some(end) = end_of(log, state) else { continue };
         if let Some(closing) = close_at_once(state, end) {
             if end.count == 0 || !state.waits_for_others(end, tasks) {
@@ -350,6 +359,7 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
             }
             continue;
         }
+
         if !state.has_heard_enough() {
             continue;
         }
@@ -361,8 +371,11 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
             state.progress = Progress::Decided(Box::new(close_without_quorum(state, end)));
             continue;
         }
+
         state.progress = Progress::WritingBack;
-        let (log, recovery, answers) = (Arc::clone(log), state.recovery.clone(), state.answers.clone());
+        let log = Arc::clone(log);
+        let recovery = state.recovery.clone();
+        let answers = state.answers.clone();
         tasks.spawn(async move {
             let uid = recovery.spec.uid;
             let closing = write_back::restore_quorum(&log, &recovery, &answers, end).await;
@@ -394,66 +407,9 @@ fn with_injected_bug(log: &Log, state: &State, end: End) -> End {
 fn trace_decision(log: &Log, closing: &Closing) {
     use walrus_common::sim::steps::{Step, segment};
     let holders = closing.holders.iter().flatten().map(|replica| replica.node_id).collect();
-    let (SegmentAt { uid, epoch }, count, possible_loss) = (closing.segment, closing.count, closing.possible_loss);
+    let Closing { segment: SegmentAt { uid, epoch }, count, possible_loss, .. } = *closing;
     segment(log.context().config.node_id, uid, Step::Propose { epoch, count, possible_loss, holders });
     walrus_common::sim::fence_check::decided(uid, epoch, count);
-}
-
-/// Returns the seal if no write-back is needed, because a write quorum holds all records or the segment is empty. An
-/// empty segment leaves the chain, so it needs no replicas.
-fn close_at_once(state: &State, end: End) -> Option<Closing> {
-    let holders = holders(&state.recovery, &state.answers, end);
-    let bytes = bytes_of(&state.answers, end);
-    (end.count == 0 || holders.len() >= state.recovery.write_quorum)
-        .then(|| closing(&state.recovery, end, bytes, holders))
-}
-
-/// Builds a seal without a write quorum. It lists every replica that has records, because an unlisted replica is
-/// deleted, whereas repair can complete a listed one later.
-fn close_without_quorum(state: &State, end: End) -> Closing {
-    let has_some =
-        |answer: &Option<FenceResult>| matches!(answer, Some(FenceResult::Holds(fenced)) if fenced.length > 0);
-    let pairs = state.recovery.replicas.iter().zip(&state.answers);
-    let some: Vec<Replica> = pairs.filter(|(_, answer)| has_some(answer)).map(|(replica, _)| replica.clone()).collect();
-    let complete = holders(&state.recovery, &state.answers, end);
-    let incomplete = some.iter().filter(|replica| !complete.contains(replica)).map(|replica| replica.node_id).collect();
-    Closing { incomplete, ..closing(&state.recovery, end, bytes_of(&state.answers, end), some) }
-}
-
-/// Returns the replicas known to hold all records before `end`. For an empty segment, that is every replica that
-/// responded.
-fn holders(recovery: &Recovery, answers: &[Option<FenceResult>], end: End) -> Vec<Replica> {
-    let holds = |answer: &Option<FenceResult>| match answer {
-        Some(FenceResult::Holds(fenced)) => fenced.length >= end.count,
-        Some(FenceResult::Unknown) => end.count == 0,
-        None => false,
-    };
-    let pairs = recovery.replicas.iter().zip(answers);
-    pairs.filter(|(_, answer)| holds(answer)).map(|(replica, _)| replica.clone()).collect()
-}
-
-fn bytes_of(answers: &[Option<FenceResult>], end: End) -> u64 {
-    let longest = answers.iter().flatten().filter_map(|answer| match answer {
-        FenceResult::Holds(fenced) if fenced.length == end.count => Some(fenced.bytes),
-        _ => None,
-    });
-    longest.max().unwrap_or(0)
-}
-
-fn closing(recovery: &Recovery, end: End, bytes: u64, holders: Vec<Replica>) -> Closing {
-    if end.possible_loss {
-        tracing::error!(
-            segment = %recovery.spec.uid, records = end.count,
-            "acknowledged records past the end may be lost"
-        );
-    }
-    Closing {
-        possible_loss: end.possible_loss,
-        index_limit: end.index_limit,
-        holders: Some(holders),
-        stable_before: injected_bugs::is_on(Bug::RecoveryAdvancesStable).then_some(Offset(u64::MAX)),
-        ..Closing::new(SegmentAt { uid: recovery.spec.uid, epoch: recovery.spec.epoch }, end.count, bytes)
-    }
 }
 
 /// Proposes to seal the segments that are ready, and returns true if there were any. A decision never changes within an
@@ -469,6 +425,7 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
         }
         _ => None,
     });
+
     let mut weight = 0;
     let fits = |closing: &Closing| {
         weight += closing.weight();
@@ -478,6 +435,7 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
     if closings.is_empty() {
         return false;
     }
+
     #[cfg(feature = "sim")]
     closings.iter().for_each(|closing| trace_decision(log, closing));
     let log = Arc::clone(log);

@@ -12,7 +12,8 @@ use std::collections::BTreeSet;
 use walrus_common::types::NodeId;
 use walrus_partitions::replication::quorum::end;
 
-use super::{State, close_at_once, holders};
+use super::State;
+use super::seal::{close_at_once, holders};
 
 impl State {
     /// Remembers the replicas that the write-back has read from. Call it before their responses are cleared.

@@ -11,7 +11,8 @@ use walrus_partitions::replication::quorum::{End, FenceResult};
 use walrus_partitions::rpc::call;
 use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
-use super::{Recovery, bytes_of, closing, holders};
+use super::Recovery;
+use super::seal::{bytes_of, closing, holders};
 
 /// Number of bytes per request.
 const TRANSFER_BYTES: usize = 1 << 20;
@@ -43,7 +44,9 @@ pub(super) async fn restore_quorum(
             );
         })
     };
-    let (holders, targets) = (holders(recovery, answers, end), targets(log, recovery, answers, end));
+
+    let holders = holders(recovery, answers, end);
+    let targets = targets(log, recovery, answers, end);
     let holders = add_holders(holders, targets, recovery.write_quorum, attempt).await?;
     Some(closing(recovery, end, bytes_of(answers, end), holders))
 }
@@ -114,6 +117,7 @@ pub(super) async fn transfer(
     let ask = |node_id, request, batches: Bytes| async move {
         call(log, node_id, request, &batches).await.map_err(|error| TransferError::NoResponse(node_id, error))
     };
+
     loop {
         let read = ReplicaRequest::Read { spec, from, max_bytes: TRANSFER_BYTES };
         let (ReplicaResponse::Batches { end_index, .. }, batches) = ask(source, read, Bytes::new()).await? else {
@@ -122,6 +126,7 @@ pub(super) async fn transfer(
         if end_index <= from {
             return Err(failed("the source replica has lost records since it was fenced"));
         }
+
         let (reply, _) = ask(target, ReplicaRequest::WriteBatches { spec }, batches).await?;
         match reply {
             ReplicaResponse::Stored { stored, disk_id, .. } if stored >= count => {

@@ -339,27 +339,32 @@ async fn check(
         // unready.
         let _ = tokio::time::timeout(TRAILING_TIMEOUT, segment.finished()).await;
     }
+
     if segment.is_being_finished() {
         // Wait for the replica's final fsync. Until that has succeeded, the file may look complete although its records
         // are not durable.
         segment.finished().await;
     }
+
     let slot = limits.admit(repair.bytes()).await;
     let handle = segment.clone();
     let is_complete = blocking(move || handle.is_complete()).await;
     if matches!(is_complete, Ok(true)) {
         return Ok(true);
     }
+
     // Readiness waits for this replica only if there is another one to repair it from.
     if repair.surviving.iter().any(|replica| replica.node_id != log.context().config.node_id) {
         log.incomplete_segments().insert(uid);
     } else {
         log.incomplete_segments().remove(uid);
     }
+
     if let Some(corrupt) = interior_corruption(&segment).await? {
         // The next round verifies that the whole replica is on disk.
         return repair_ranges(log, limits, partition, &segment, &repair.info, corrupt).await.map(|_| false);
     }
+
     tracing::info!(partition = %partition.name, segment = %uid, "the local replica is incomplete; fetching the rest");
     let mut replica = segment;
     if !replica.has_other_replicas() || replica.failure().is_some() || is_complete.is_err() {
@@ -373,6 +378,7 @@ async fn check(
         });
         replica = fresh;
     }
+
     let completed = complete(log, limits, partition, &replica, repair).await;
     drop(slot);
     match completed? {
@@ -417,7 +423,8 @@ async fn complete(
 
 /// Returns the corrupt ranges, or `None` if there are none or the end of the replica is affected.
 async fn interior_corruption(segment: &Segment) -> io::Result<Option<Vec<std::ops::Range<u64>>>> {
-    let (segment, count) = (segment.clone(), segment.sealed_count().unwrap_or(0));
+    let count = segment.sealed_count().unwrap_or(0);
+    let segment = segment.clone();
     let corrupt = blocking(move || match segment.corrupt_ranges() {
         // The file does not exist.
         Err(StoreError::Io { .. }) => Ok(Vec::new()),
@@ -442,6 +449,7 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, repa
     {
         return Err(io::Error::new(io::ErrorKind::StorageFull, "the remaining disk space is reserved for new records"));
     }
+
     let segment = open(log, partition, &repair.info).await?;
     if !injected_bugs::is_on(Bug::UnfetchedReplicaListed) {
         if pull(log, limits, partition, &segment, repair).await? == Repaired::Shortened {
@@ -454,10 +462,12 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, repa
             return Err(not_ended());
         }
     }
+
     let mut to = repair.surviving.clone();
     to.push(Replica { node_id: log.context().config.node_id, disk_id: log.local_replica().disk_id.clone() });
     let incarnation_id = log.context().metadata.incarnation_id();
     let command = Command::SetReplicas { incarnation_id, uid, from: repair.info.replicas.clone(), to };
+
     // Protect the replica from removal: the proposal may commit before the local metadata shows it.
     let is_first_offer = log.replicas().offer(uid);
     // After an error the protection stays, because the proposal may still commit.
@@ -468,6 +478,7 @@ async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, repa
         log.replicas().withdraw(uid);
     }
     log.replicas().remove(uid);
+
     if outcome == Outcome::Stale {
         return Err(io::Error::other("the replica set changed during the repair"));
     }

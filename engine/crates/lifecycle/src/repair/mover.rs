@@ -133,7 +133,8 @@ impl MoveJob {
         if self.moves.limits.is_none() || is_idle {
             // There is nothing to move. Reset the timer, so that the next imbalance must last for the full delay too.
             // One that disappears sooner is not worth a move.
-            (self.stability, self.obstacle) = (Stability::default(), None);
+            self.stability = Stability::default();
+            self.obstacle = None;
             return false;
         }
         let nodes: BTreeMap<_, _> = log

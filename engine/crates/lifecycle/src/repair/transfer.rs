@@ -171,12 +171,14 @@ async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: 
     if !log.fetch_throttle().admits(log.throttle_rates().fetch_bytes_per_second) {
         return Ok(Fetched::Throttled);
     }
+
     let charged = |bytes: Bytes, end_index| {
         log.fetch_throttle().charge(bytes.len());
         Fetched::Batches { bytes, end_index }
     };
     let spec = segment_spec(partition.id, &partition.config(), info).into();
     let read = ReplicaRequest::ThrottledRead { spec, from, max_bytes: FETCH_BYTES };
+
     let mut sources: Vec<_> =
         info.replicas.iter().filter(|replica| replica.node_id != log.context().config.node_id).collect();
     // Try unresponsive nodes last, and not at all if another node is only throttled. Otherwise every fetch could first
@@ -198,6 +200,7 @@ async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: 
     if is_throttled {
         return Ok(Fetched::Throttled);
     }
+
     if let Phase::Sealed { count, .. } = info.phase
         && let Some(copied) = copies::read(log, info.uid(partition.id), from..count, FETCH_BYTES).await
     {
@@ -239,6 +242,7 @@ pub(super) async fn repair_ranges(
                 wait_for_throttle(log, segment.spec().uid).await?;
                 continue;
             };
+
             limits.throttle(bytes.len()).await;
             let handle = segment.clone();
             blocking(move || handle.repair(&bytes)).await?;

@@ -103,11 +103,13 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
         Ok(names) => names,
         Err(error) => return report(storage, unusable(storage, &error), false),
     };
+
     // The lack of a quorum is not a problem of the bucket.
     metadata.catch_up().await.ok()?;
     let tokens = metadata.view(|state| state.owner_tokens);
     let verdict = judge(&names, tokens);
     let own = tokens.current.map(name_of).unwrap_or_default();
+
     match verdict {
         Verdict::Current | Verdict::Unwritten => {
             let has_current = verdict == Verdict::Current;

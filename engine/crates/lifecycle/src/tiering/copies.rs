@@ -16,7 +16,8 @@ use super::cluster_token::require_own_bucket;
 
 /// Returns about `max_bytes` of whole batches from the start of `records`, or `None` unless the bucket returns them.
 pub(crate) async fn read(log: &Log, uid: SegmentUid, records: Range<u64>, max_bytes: usize) -> Option<EncodedBatches> {
-    let (storage, id) = (log.remote_storage()?, uid.partition_id);
+    let storage = log.remote_storage()?;
+    let id = uid.partition_id;
     let object = object_of(log, storage, &manifest_of(log, uid)?, uid, records.start).await.ok()??;
     let extent = storage.trailer(id, &object).await.ok()?.extents(records.start, max_bytes as u64).next()?;
     let bytes = storage.folder().extent(id, &object, &extent).await.ok()?;
@@ -43,6 +44,7 @@ pub(crate) async fn next_intact(
     let Some(offloaded) = manifest_of(log, uid).filter(|offloaded| base_offset + from < offloaded.end) else {
         return Ok(None);
     };
+
     // Check that this is the cluster's bucket both before and after the search. A store that has temporarily lost the
     // bucket reports every object as missing. With only one check, the bucket could be present for the check and absent
     // for the search, and intact records would be declared lost.
@@ -59,6 +61,7 @@ pub(crate) async fn next_intact(
         }
     };
     require_own_bucket(log).await?;
+
     // The result is valid only if the manifest is still the current one. Otherwise the sweeper may have deleted an
     // object that this manifest names, while the new manifest lists another copy.
     if manifest_of(log, uid) == Some(offloaded) {

@@ -99,6 +99,7 @@ pub(super) async fn run(
         needs_manifest(facts).then(|| (facts.info.last().number, facts.open_bytes))
     });
     let Some((open_number, open_bytes)) = open.flatten() else { return Ok(Outcome::Postponed) };
+
     let starting = partition.start_pass();
     let claim = Claim::begin(log, partition).await?;
     let facts = Facts {
@@ -110,6 +111,7 @@ pub(super) async fn run(
         recapture_ms: log.context().config.remote_delete_delay_ms,
     };
     let Some(mut plan) = facts.plan() else { return Ok(Outcome::Postponed) };
+
     let mut batches = None;
     if let Plan::Upload { evict_before, .. } = &mut plan
         && evicts_recent(&claim, *evict_before)
@@ -125,6 +127,7 @@ pub(super) async fn run(
         }
     }
     drop(starting);
+
     let batches = batches.filter(|batches: &Vec<_>| batches.len() <= EvictedBatch::PER_PARTITION_MAX);
     let is_idle = matches!(plan, Plan::Upload { required_end, end, evict_before: Offset(0) } if required_end == end);
     // The folder may have objects of an earlier partition with this id, if the cluster was restored from a backup.
@@ -242,6 +245,7 @@ impl<'a> Pass<'a> {
             Some(offloaded) => Some(self.transfers.storage.listing(info.id, offloaded).await?),
             None => None,
         };
+
         // If the list was rebuilt, upload the segments that are still on disk again. A rebuilt list may name an object
         // that the sweeper is about to delete, and evicting a segment on the strength of that object would lose its
         // records.
@@ -249,8 +253,11 @@ impl<'a> Pass<'a> {
         let kept = info.first_offset()..if is_uploaded_again { first_local } else { Offset(u64::MAX) };
         let mut segments = Vec::new();
         for segment in listing.as_ref().map_or(&[][..], |listing| &listing.segments) {
-            segments.extend(self.is_still_listed(segment, &kept).await?.then_some(*segment));
+            if self.is_still_listed(segment, &kept).await? {
+                segments.push(*segment);
+            }
         }
+
         // Fail if the rebuilt list has records without a known object. A new manifest would not name that object, so if
         // an operator put it back later, the sweeper would delete it as unused.
         if let Some(unknown) = segments.iter().find(|segment| segment.is_unknown()) {
@@ -258,11 +265,13 @@ impl<'a> Pass<'a> {
             return Err(BrokerError::new(ErrorKind::Corrupt, format!("the manifest is lost, and {missing}")));
         }
         let Plan::Upload { required_end, end, evict_before } = plan else { return self.restate(segments).await };
+
         // The sweeper deletes expired objects once a manifest omits them. That must not depend on the uploads, which
         // may fail precisely because those objects fill the bucket.
         let without_uploads = (lists_deleted_records(info) && !is_uploaded_again).then(|| segments.clone());
         let mut listed = segments.split_off(segments.partition_point(|segment| segment.base_offset < first_local));
         listed.retain(|object| is_usable(object.name()));
+
         let mut failure = None;
         let mut has_progressed = false;
         for (segment, times) in info.segments.iter().zip(self.times()).take(info.segments_below(end)) {
@@ -286,6 +295,7 @@ impl<'a> Pass<'a> {
                 }
             }
         }
+
         let swaps = info.compaction.swaps;
         self.install(segments, swaps, evict_before).await?;
         failure.map_or(Ok(()), Err)
@@ -341,6 +351,7 @@ impl<'a> Pass<'a> {
             unreachable!("a plan covers only sealed segments")
         };
         let must_verify = evicts && !injected_bugs::is_on(Bug::EvictedUnverified);
+
         if let Some(known) = known.filter(|known| (known.rewrite, known.count) == (segment.rewrite, count)) {
             let verified = if must_verify { self.transfers.verify(id, &known).await } else { Ok(()) };
             match verified {
@@ -352,6 +363,7 @@ impl<'a> Pass<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
+
         let SegmentInfo { number, rewrite, base_offset, .. } = *segment;
         let key = self.transfers.storage.folder().key(id, ObjectName::Segment(self.attempt, number));
         let spec = segment_spec(id, &self.claim.config, segment);
@@ -367,6 +379,7 @@ impl<'a> Pass<'a> {
             age_from_ms,
             max_time_ms,
         };
+
         let label = self.label(object);
         (object.data_end, object.size) =
             self.transfers.upload(&key, spec, &segment.replicas, count, bytes, &label).await?;
@@ -407,15 +420,18 @@ impl<'a> Pass<'a> {
 
     /// Writes a manifest that lists `segments`, reads it back, and makes it the current one.
     async fn install(self, segments: Vec<SegmentObject>, swaps: u64, evict_before: Offset) -> Result<(), BrokerError> {
-        let (info, storage) = (&self.claim.info, self.transfers.storage);
+        let info = &self.claim.info;
+        let storage = self.transfers.storage;
         let listed_end = segments.last().map_or(Offset(0), |last| last.offsets().end);
         let manifest = self.manifest(segments, swaps);
         assert_complete(&manifest, &self.claim);
+
         let (bytes, checksum) = exec::block_in_place(|| manifest.encode());
         let offloaded = manifest.describe(checksum);
         let key = storage.folder().key(info.id, ObjectName::Manifest(self.attempt));
         storage.folder().objects().put(&key, bytes.into()).await?;
         storage.read_manifest(info.id, &offloaded).await?;
+
         let name = info.name();
         let evict_before = evict_before.min(listed_end);
         let step = CompactionStep::Offload { offloaded: Box::new(offloaded), evict_before, batches: self.batches };

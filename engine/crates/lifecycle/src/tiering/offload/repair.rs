@@ -45,16 +45,19 @@ pub async fn verify_object(
         storage.listing(info.id, offloaded).await?
     };
     let Some(object) = listing.segments_from(offset.max(info.first_offset())).first().copied() else { return Ok(None) };
+
     let (error, lost) = find_damage(storage, &info, &object).await?;
     let is_evicted = object.base_offset < info.first_local_offset();
     if let Some(name) = listing.unlabelled.first().filter(|_| object.is_unknown() && is_evicted && !lost.is_empty()) {
-        let (key, from) = (storage.folder().key(info.id, *name), object.base_offset);
+        let key = storage.folder().key(info.id, *name);
+        let from = object.base_offset;
         let text = format!(
             "the manifest is lost, and {key} may have the records from offset {from} on but does not describe itself; put \
              the manifest back, or keep that object elsewhere (`walrus dump` reads it) and give the records up"
         );
         return Err(BrokerError::new(ErrorKind::PolicyViolation, text));
     }
+
     let has_spare = error.is_some() && is_evicted && has_intact_spare(storage, &info, offloaded, &object).await?;
     let state = match &error {
         None => ObjectState::Intact,
@@ -67,6 +70,7 @@ pub async fn verify_object(
         Some(_) if is_evicted || partition.config().tiering().is_none() => ObjectState::Damaged,
         Some(_) => replace(log, storage, &info, &object).await.map(|()| ObjectState::Replaced)?,
     };
+
     let lost = lost.into_iter().filter(|_| is_evicted && !has_spare).map(|it| Loss {
         from: it.start,
         next: it.end,
@@ -142,14 +146,17 @@ async fn give_up(
     if current(log, partition)?.first_offset() != info.first_offset() {
         return Err(changed());
     }
+
     for offsets in lost {
         let offsets = offsets.start..offsets.end.min(info.first_local_offset());
-        let (from, next) = (offsets.start, offsets.end);
+        let from = offsets.start;
+        let next = offsets.end;
         if metadata.propose(Command::RecordEvictedLoss { partition_id: info.id, offsets }).await? == Outcome::Stale {
             return Err(changed());
         }
         tracing::error!(partition = %partition.name, %from, %next, "evicted records are lost: the bucket lacks them");
     }
+
     // The manifest must state the gap, or a restore would report it as new damage.
     storage.request_repair(info.id, None);
     log.wait_reconciled().await;
