@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::{BasicNode, SnapshotPolicy};
+use openraft::BasicNode;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -30,12 +30,13 @@ use walrus_common::platform::net;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::random::{random_u64, random_u128};
 use walrus_common::types::{DirectoryStamp, Member, NodeId};
-use walrus_metadata::state::{DEFAULT_LEASE_LENGTH, NodeInfo, SecurityMode};
+use walrus_metadata::state::{NodeInfo, SecurityMode};
 use walrus_peer::backoff::Backoff;
 use walrus_peer::{Acceptor, Claim, Local, NodeRecord, PeerListener, Peers};
 use walrus_security::tls::Tls;
 use walrus_store::Health;
 
+use crate::config::{Timeouts, raft_config};
 use crate::controller::proposals::{self, Proposal, Proposals};
 use crate::controller::{failure_detector, membership, voters};
 use crate::delays::DelayTable;
@@ -57,8 +58,6 @@ use crate::raft::types::{Raft, raft_id};
 use crate::raft::{RaftNode, fast_election, overload, snapshots};
 use crate::{MetadataError, identity, offline, security, seeds};
 
-/// Raft heartbeat interval. It is capped at an eighth of the election timeout.
-const HEARTBEAT_MS: u64 = 75;
 /// How long a node with an empty directory and no `--join` waits to be contacted by a former cluster. Members retry an
 /// unreachable node about every 100 ms.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(400);
@@ -66,41 +65,6 @@ const FOUNDING_PAUSE: Duration = Duration::from_millis(400);
 const FOUNDING_PAUSE_TLS: Duration = Duration::from_secs(2);
 /// How long the stopping Raft thread waits for the peer port to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The timeouts that detect failed nodes, before any [backoff](walrus_peer::backoff). Nodes may use different ones.
-#[derive(Debug, Clone, Copy)]
-pub struct Timeouts {
-    /// The length of the leases that this node asks for.
-    pub lease: Duration,
-    /// A follower starts an election after hearing no heartbeat for a random time between three quarters of this and
-    /// all of it.
-    pub election: Duration,
-}
-
-impl Default for Timeouts {
-    /// Together, the defaults keep the failover of a Raft leader below two seconds.
-    fn default() -> Self {
-        Timeouts { lease: DEFAULT_LEASE_LENGTH, election: Duration::from_millis(600) }
-    }
-}
-
-impl Timeouts {
-    /// Returns how long voters reject candidates after hearing from a leader.
-    pub(crate) fn leader_stickiness(self) -> Duration {
-        self.election / 2
-    }
-
-    /// Returns how long a candidate waits for the leader stickiness to pass, with a margin for clock drift and tick
-    /// granularity.
-    pub(crate) fn stickiness_wait(self) -> Duration {
-        self.leader_stickiness() + Duration::from_millis(20)
-    }
-
-    /// Returns how late a timer may be before that counts as a pause of this process.
-    pub(crate) fn tolerated_pause(self) -> Duration {
-        self.election / 4
-    }
-}
 
 /// The parameters of [`Metadata::open`](crate::Metadata::open).
 pub struct Setup {
@@ -180,7 +144,10 @@ impl Files {
         let dir = &setup.dir;
         std::fs::create_dir_all(dir).map_err(|error| MetadataError::io("create", dir, error))?;
         offline::complete_replacement(dir)?;
-        let (identity_path, log_path, snapshot_path) = (identity::path_in(dir), dir.join("log"), dir.join("snapshot"));
+        let identity_path = identity::path_in(dir);
+        let log_path = dir.join("log");
+        let snapshot_path = dir.join("snapshot");
+
         let identity = Identity::read(&identity_path)?;
         if let Some(identity) = &identity {
             if identity.node_id != setup.node_id {
@@ -193,11 +160,13 @@ impl Files {
                 _ => {}
             }
         }
+
         // Open the snapshot first. Its feature level shows whether this release can decode the log, which gives a
         // clearer error than a failure to decode it.
         let machine = StateMachine::open(&snapshot_path, setup.levels)?;
         let log = RaftLog::open(&log_path)?;
         file::write_stamp(&log_path, setup.stamp.now)?;
+
         match &identity {
             None if !log.is_pristine() => return Err(MetadataError::forgotten(&identity_path, "is missing")),
             Some(is) if is.origin == Origin::Founder && log.is_pristine() => {
@@ -222,6 +191,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         random_u64().map_err(|error| MetadataError::io("generate an incarnation id for", &setup.dir, error))?;
     #[cfg(feature = "sim")]
     walrus_common::sim::steps::node(setup.node_id, walrus_common::sim::steps::Step::Run { run: incarnation_id });
+
     let local = Arc::new(Local {
         node_id: setup.node_id,
         incarnation_id,
@@ -234,6 +204,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     if let Some(identity) = &files.identity {
         identity.present_as(&local);
     }
+
     let view = files.machine.view();
     let peers = {
         let view = Arc::clone(&view);
@@ -249,6 +220,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         peers.set_half_open(true);
         view.allow_half_open();
     }
+
     let configured = [setup.seeds.as_slice(), &setup.join].concat();
     let (acceptor, incoming, listener, foreign) = Acceptor::new(peers.clone(), configured.clone());
     let is_alone = setup.listener.is_none();
@@ -258,6 +230,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         let listener = listener.map_err(|error| MetadataError::io("start the peer listener for", &setup.dir, error))?;
         accepting.spawn(acceptor.run(listener));
     }
+
     let info = NodeInfo {
         generation: 0,
         disk_id: setup.disk_id.clone(),
@@ -268,6 +241,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         listeners: setup.client_listeners.clone(),
         levels: setup.levels,
     };
+
     let identity = if let Some(identity) = files.identity.clone() {
         // Not an error, because the leader still finds this node if its address is the same.
         if identity.origin == Origin::Joined && configured.is_empty() && files.log.last_index() == 0 {
@@ -286,6 +260,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     let info = NodeInfo { generation: identity.generation, ..info };
     // Sets the cluster id for future snapshots. `Files::open` has already checked an existing snapshot.
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
+
     let is_founder = matches!(identity.origin, Origin::Founding | Origin::Founder);
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
     // Check the mode here. Raft has applied the committed entries of its log, so the state shows whether secure mode is
@@ -294,6 +269,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     if is_alone && !is_sole_member(&raft_node).await? {
         return Err(MetadataError::NoListener(setup.peer_address));
     }
+
     spawn_tasks(&raft_node, queue, incoming, configured, DiskTest::new(setup.dir.join("disk-test")));
     Ok(Started { raft_node, listener, foreign, is_founder })
 }
@@ -325,6 +301,7 @@ async fn find_cluster(
     {
         return Ok(Identity::joined(setup.node_id, joined));
     }
+
     if join.is_empty() && setup.address_is_known && !is_alone {
         let pause = if setup.tls.is_some() { FOUNDING_PAUSE_TLS } else { FOUNDING_PAUSE };
         let called = timeout(pause, foreign.wait_for(Option::is_some)).await;
@@ -338,10 +315,12 @@ async fn find_cluster(
             join.push(claim.member.clone());
         }
     }
+
     if join.is_empty() && setup.member.is_some() {
         // Founding a new cluster would discard the records of the old one.
         return Err(MetadataError::forgotten(&files.identity_path, "is missing"));
     }
+
     Ok(if join.is_empty() {
         let cluster_id =
             random_u128().map_err(|error| MetadataError::io("generate a cluster id for", &setup.dir, error))?;
@@ -373,10 +352,12 @@ async fn start_raft(
         election: Arc::clone(&election),
         timeouts: setup.timeouts,
     };
+
     let config = raft_config(setup.timeouts).validate().map_err(|error| stopped(&error))?;
     let raft_clock = RaftClock::install(Arc::clone(peers.backoff()));
     let raft = Raft::new(raft_id, Arc::new(config), network, files.log.clone(), files.machine).await;
     let raft = raft.map_err(|error| stopped(&error))?;
+
     if identity.origin == Origin::Founding {
         if files.log.is_pristine() {
             let member = BasicNode::new(setup.peer_address.clone());
@@ -386,6 +367,7 @@ async fn start_raft(
         }
         identity.clone().with_origin(Origin::Founder).write(&files.identity_path)?;
     }
+
     files.log.election_timer().pace(raft.clone());
     let (proposals, queued) = Proposals::new();
     let links = Links::new(peers.backoff().for_lease(probes::REPORT_LIFETIME));
@@ -413,30 +395,6 @@ async fn start_raft(
         proposals,
     };
     Ok((Arc::new(raft_node), queued))
-}
-
-fn raft_config(timeouts: Timeouts) -> openraft::Config {
-    // openraft starts an election after `election_timeout_max`, which is also its leader stickiness, plus a random time
-    // between the two bounds. With the bounds below, that adds up to between three quarters of `timeouts.election` and
-    // all of it.
-    let stickiness_ms = timeouts.leader_stickiness().as_millis() as u64;
-    openraft::Config {
-        cluster_name: "walrus".into(),
-        heartbeat_interval: HEARTBEAT_MS.min(stickiness_ms / 4),
-        election_timeout_min: stickiness_ms / 2,
-        election_timeout_max: stickiness_ms,
-        enable_pre_vote: Some(true),
-        // A restarted leader would otherwise campaign without a pre-vote, and depose its successor.
-        enable_leader_restore: Some(false),
-        // The log of a follower may have lost its end; see `docs/damage.md`.
-        allow_log_reversion: Some(true),
-        // The delay before retrying an unreachable node. A restarted node should hear from the cluster quickly.
-        backoff: Some("100ms 100ms 100ms".into()),
-        // Snapshots and purges are triggered by log size instead; see `raft::snapshots`.
-        snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: u64::MAX,
-        ..openraft::Config::default()
-    }
 }
 
 fn spawn_tasks(

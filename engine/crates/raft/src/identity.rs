@@ -138,11 +138,15 @@ impl Identity {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(MetadataError::io("read", path, error)),
         };
+
         let identity: Identity =
             serde_json::from_slice(&bytes).map_err(|error| MetadataError::corrupt(path, &error.to_string()))?;
         if identity.format_version != VERSION {
-            let (path, found) = (path.to_owned(), identity.format_version);
-            return Err(MetadataError::Version { path, found, wanted: VERSION });
+            return Err(MetadataError::Version {
+                path: path.to_owned(),
+                found: identity.format_version,
+                wanted: VERSION,
+            });
         }
         if identity.cluster_id() == 0 {
             return Err(MetadataError::corrupt(path, "invalid cluster id"));

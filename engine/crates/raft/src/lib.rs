@@ -28,6 +28,7 @@ use tokio::sync::{oneshot, watch};
 
 mod access;
 mod bootstrap;
+mod config;
 mod controller;
 mod delays;
 mod error;
@@ -53,8 +54,9 @@ use walrus_metadata::events::Events;
 use walrus_metadata::state::{Command, Outcome, State};
 use walrus_peer::{Claim, PeerListener, Peers};
 
+pub use self::bootstrap::Setup;
 use self::bootstrap::Started;
-pub use self::bootstrap::{Setup, Timeouts};
+pub use self::config::Timeouts;
 use self::controller::voters;
 pub use self::controller::voters::voter_seats;
 pub use self::error::MetadataError;

@@ -97,7 +97,8 @@ impl Metadata {
     /// Returns `None` unless this node is the Raft leader, which alone knows how far the others are.
     pub fn quorum_status(&self) -> Option<QuorumStatus> {
         let metrics = self.raft_metrics();
-        let (matched, membership) = (metrics.replication.as_ref()?, metrics.membership_config.membership());
+        let matched = metrics.replication.as_ref()?;
+        let membership = metrics.membership_config.membership();
         let members = membership.nodes().map(|(id, _)| QuorumMember {
             node_id: node_of(*id),
             is_voter: membership.voter_ids().any(|voter| voter == *id),
@@ -107,6 +108,7 @@ impl Metadata {
                 matched.get(id).copied().flatten().map(|last| last.index + 1)
             },
         });
+
         Some(QuorumStatus {
             leader: node_of(metrics.id),
             term: metrics.current_term,

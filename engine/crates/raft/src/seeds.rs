@@ -63,6 +63,7 @@ pub(crate) async fn join(
         let is_member = |(_, seed): &(&String, &Option<Seed>)| seed.is_some_and(|seed| seed.cluster_id.is_some());
         let members: Vec<String> = addresses.iter().zip(&answers).filter(is_member).map(|(it, _)| it.clone()).collect();
         let caller = foreign.borrow().as_ref().map(|claim| claim.member.clone());
+
         let (candidates, mut reason) = match (decide(&answers), caller) {
             (Decision::Join, _) => (members, String::new()),
             // No reachable seed belongs to a cluster, but a member of one has contacted this node. That cluster has
@@ -74,12 +75,14 @@ pub(crate) async fn join(
                 return None;
             }
         };
+
         for address in candidates {
             match ask_to_join(peers, &address, node_id, info, last).await {
                 Ok(joined) => return Some(joined),
                 Err(problem) => reason = format!("{address}: {problem}"),
             }
         }
+
         let status = format!("{reason} {seeds}");
         if status != logged {
             tracing::info!(reason, seeds, "not joined yet");
@@ -91,7 +94,8 @@ pub(crate) async fn join(
 
 /// Returns the answer of each seed, or `None` for one that is unreachable, and a description of them for the log.
 async fn ask(peers: &Peers, addresses: &[String], incarnation_id: u64) -> (Vec<Option<Seed>>, String) {
-    let (mut answers, mut findings) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut findings = Vec::new();
     for address in addresses {
         let answer = peers.probe(address).await.map(|reply| Seed {
             node_id: reply.node_id,

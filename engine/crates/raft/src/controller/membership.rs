@@ -85,13 +85,16 @@ pub(crate) async fn ask_to_join(
 pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) {
     let began = Instant::now();
     // The addresses of the current pass, of which the first `contacted` are done.
-    let (mut members, mut contacted) = (Vec::new(), 0);
+    let mut members = Vec::new();
+    let mut contacted = 0;
     while !raft_node.holder.lease().is_valid() {
         for address in &addresses {
             raft_node.introduce_to(address).await;
         }
+
         if contacted == members.len() && began.elapsed() > raft_node.timeouts.election {
-            (members, contacted) = ([addresses.clone(), raft_node.addresses_of_others()].concat(), 0);
+            members = [addresses.clone(), raft_node.addresses_of_others()].concat();
+            contacted = 0;
         }
         if let Some(member) = members.get(contacted) {
             contacted += 1;
@@ -100,6 +103,7 @@ pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) 
             // Addresses from a running member are more recent than those in the local metadata, so try them next.
             members.splice(contacted..contacted, found);
         }
+
         sleep(RETRY).await;
     }
 }
@@ -117,6 +121,7 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
             }
             continue;
         }
+
         let command = Command::RegisterNode { node_id: raft_node.node_id, info: raft_node.info.clone() };
         let outcome = raft_node.propose(command).await;
         // A removed node may never learn the outcome of its proposals, so check the state.
@@ -124,6 +129,7 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
             let is_known = state.generation(raft_node.node_id) >= Some(raft_node.info.generation);
             is_known && !state.nodes.contains_key(&raft_node.node_id)
         });
+
         match outcome {
             Ok(Outcome::Registered(_)) => {}
             Ok(Outcome::UnsupportedLevel(level)) => {
@@ -198,6 +204,7 @@ impl RaftNode {
             // The node that founded the cluster must register first, because its registration sets the feature level.
             return Err(Rejection::NotRegistered);
         }
+
         let generation = self.view.read(|state| {
             let known = state.nodes.get(&node_id).filter(|_| injected_bugs::is_on(Bug::OldVoterReturns));
             known.map_or_else(|| state.generation_to_join(node_id, &info), |known| known.generation)
@@ -206,12 +213,14 @@ impl RaftNode {
             return Err(Rejection::OutOfReach(info.peer_address));
         }
         let info = NodeInfo { generation, ..info };
+
         // If a commit takes longer than the request's timeout, only a retry that needs no commit can get an answer.
         let outcome = if self.view.read(|state| state.nodes.get(&node_id) == Some(&info)) {
             Ok(Outcome::Registered(generation))
         } else {
             self.propose(Command::RegisterNode { node_id, info }).await
         };
+
         match outcome {
             Ok(Outcome::Registered(generation)) => {
                 let former_cluster_ids = self.peers.former_clusters().iter().map(|id| format!("{id:032x}")).collect();

@@ -167,7 +167,8 @@ impl Inner {
 pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (voters, leader) = (raft_node.voters().into_iter().map(node_of).collect_ordered(), raft_node.leader());
+        let voters = raft_node.voters().into_iter().map(node_of).collect_ordered();
+        let leader = raft_node.leader();
         raft_node.view.read(|state| raft_node.links.choose(state, raft_node.node_id, &voters, leader));
     }
 }

@@ -223,13 +223,16 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
     let leadership_in = |metrics: &RaftServerMetrics<TypeConfig>| (metrics.vote, metrics.current_leader);
     let mut leadership = leadership_in(&metrics.borrow_watched());
     let mut applied = raft_node.view.index();
+
     let backoff = Arc::clone(raft_node.peers.backoff());
     let mut renewal =
         Renewal::new(Arc::clone(&raft_node.clock), holder.lease.clone(), raft_node.timeouts.lease, backoff);
     let mut rejected = false;
+
     loop {
         holder.lease.set_sole_member(raft_node.view.read(|state| state.nodes.keys().eq([&raft_node.node_id])));
         holder.lease.shared.wanted_ms.store(to_ms(renewal.wanted()), Ordering::Relaxed);
+
         tokio::select! {
             event = renewal.next() => match event {
                 // Check again soon, or as soon as another entry is applied.
@@ -259,7 +262,8 @@ pub(crate) async fn run(raft_node: Arc<RaftNode>) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 renewal.hurry();
             }
-            // The applied entries may include this incarnation's registration.
+            // A node gets no lease until it is registered. The entries that were just applied may have registered
+            // it, so ask again now.
             _ = applied.changed(), if rejected => renewal.hurry(),
         }
     }

@@ -107,7 +107,9 @@ struct Probe(Option<(JoinHandle<()>, Instant)>);
 impl Probe {
     /// Returns how long the current task has waited to run, and spawns the next one once it has.
     fn delay(&mut self, runtime: &Handle, now: Instant) -> Duration {
-        self.0.take_if(|(task, _)| task.is_finished());
+        if self.0.as_ref().is_some_and(|(task, _)| task.is_finished()) {
+            self.0 = None;
+        }
         let (_, spawned) = self.0.get_or_insert_with(|| (runtime.spawn(async {}), now));
         now.since(*spawned)
     }

@@ -61,7 +61,8 @@ impl StoppedMetadata {
     /// Reads and verifies the files without changing them. Returns `None` if there is no identity file, and otherwise
     /// fails with one error per damaged file.
     pub fn read(dir: &Path) -> Result<Option<Self>, Vec<MetadataError>> {
-        let (log_path, snapshot_path) = (current(dir, LOG), current(dir, SNAPSHOT));
+        let log_path = current(dir, LOG);
+        let snapshot_path = current(dir, SNAPSHOT);
         let Some(identity) = Identity::read(&current(dir, IDENTITY)).transpose() else { return Ok(None) };
         let (identity, log, mut stored) =
             match (identity, StoredLog::read(&log_path), StoredState::read(&snapshot_path)) {
@@ -70,12 +71,14 @@ impl StoppedMetadata {
                     return Err([identity.err(), log.err(), stored.err()].into_iter().flatten().collect());
                 }
             };
+
         if stored.cluster_id.as_ref().is_some_and(|id| *id != identity.member().cluster_id) {
             return Err(vec![MetadataError::forgotten(&snapshot_path, "belongs to another cluster")]);
         }
         if stored.last_index() < log.purged_index {
             return Err(vec![MetadataError::forgotten(&snapshot_path, "is missing or older than the Raft log")]);
         }
+
         stored.apply(log.entries).map_err(|error| vec![error.into()])?;
         Ok(Some(StoppedMetadata {
             last: stored.last(),

@@ -61,7 +61,8 @@ impl RaftClock {
     /// Advances the clock and returns the time. Call this only on the Raft thread. Readings from another thread would
     /// keep the clock running while the Raft thread is paused.
     pub(super) fn now(&self) -> RaftInstant {
-        let (mut last, now) = (self.last.lock(), Instant::now());
+        let mut last = self.last.lock();
+        let now = Instant::now();
         let step = now.saturating_duration_since(last.taken_at).min(STEP_MAX) / self.backoff.factor();
         // Advance by at least 1 ns, so that no two readings are equal. A `ReadIndex` round could otherwise mistake a
         // heartbeat that was sent just before it began for one of its own.

@@ -22,7 +22,8 @@ pub(crate) async fn append(
     log: &RaftLog,
     mut request: AppendEntriesRequest<TypeConfig>,
 ) -> Result<Appended, RaftFailure> {
-    let (last, count) = (request.last_log_id(), log.count_that_fit(&request.entries));
+    let last = request.last_log_id();
+    let count = log.count_that_fit(&request.entries);
     if count < request.entries.len() {
         // Space is freed only by taking a snapshot and purging the log, so wake the task that does both.
         log.wake_snapshots();

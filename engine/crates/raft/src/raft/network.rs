@@ -125,13 +125,16 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             sleep_until(*at).await;
             *at = Instant::now() + LEARNER_HEARTBEAT_INTERVAL;
         }
+
         // Fail the request if this follower keeps a half-full log from being purged. openraft does not purge the
         // entries in flight until their request fails. See `flow_control`.
         let Network { log, view, .. } = &self.network;
         if request.entries.first().is_some_and(|first| log.is_held_back_by(first.log_id.index, view.snapshot_index())) {
             return Err(Unreachable::from_string("the follower is too slow, and gets a snapshot").into());
         }
-        let (previous, last) = (request.prev_log_id, request.last_log_id());
+
+        let previous = request.prev_log_id;
+        let last = request.last_log_id();
         let unpack = |reply| match reply {
             Reply::Append(Ok(appended)) if appended != Appended::PartialSuccess(previous) => {
                 appended.result(previous, last)

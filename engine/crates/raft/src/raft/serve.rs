@@ -46,6 +46,7 @@ impl RaftNode {
         if from.purpose == Purpose::Join && !matches!(request, Request::Join { .. }) {
             return Reply::Bad("this connection accepts only join requests".into());
         }
+
         match request {
             Request::Append { target, .. }
             | Request::Vote { target, .. }

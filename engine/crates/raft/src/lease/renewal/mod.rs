@@ -76,8 +76,18 @@ struct RenewalResult {
 impl Renewal {
     /// Creates a schedule whose first request is due immediately.
     pub(crate) fn new(clock: Arc<dyn Clock>, lease: Lease, length: Duration, backoff: Arc<Backoff>) -> Self {
-        let (now, requests, handles) = (Instant::now(), JoinSet::new(), VecDeque::new());
-        Renewal { clock, lease, length, backoff, requests, handles, newest: 0, asked: now, due: now }
+        let now = Instant::now();
+        Renewal {
+            clock,
+            lease,
+            length,
+            backoff,
+            requests: JoinSet::new(),
+            handles: VecDeque::new(),
+            newest: 0,
+            asked: now,
+            due: now,
+        }
     }
 
     /// Returns the lease length to ask for.
@@ -96,7 +106,9 @@ impl Renewal {
             old.abort();
         }
         self.newest += 1;
-        let (number, sent, awaited) = (self.newest, self.clock.now(), LENGTHS_AWAITED * self.wanted());
+        let number = self.newest;
+        let sent = self.clock.now();
+        let awaited = LENGTHS_AWAITED * self.wanted();
         self.handles.push_back(self.requests.spawn(async move {
             let granted = timeout(awaited, ask).await.ok().and_then(Result::ok);
             RenewalResult { number, sent, granted }

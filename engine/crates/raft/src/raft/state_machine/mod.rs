@@ -97,7 +97,8 @@ impl StateMachine {
     async fn persist_with_retry(&self, meta: &SnapshotMeta, body: Vec<u8>) -> io::Result<()> {
         let kept = Arc::new((meta.clone(), body));
         loop {
-            let (this, kept) = (self.clone(), Arc::clone(&kept));
+            let this = self.clone();
+            let kept = Arc::clone(&kept);
             match blocking(move || this.persist(&kept.0, &kept.1)).await {
                 Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
                     tracing::warn!(%error, "failed to write a metadata snapshot; waiting for disk space");

@@ -221,8 +221,11 @@ impl LogFile {
         self.file.read_exact_at(&mut stamp, STAMP_POSITION)?;
         write_durably(&file, &stamp, STAMP_POSITION)?;
         fs::rename(&larger, &self.path)?;
-        (self.file, self.half_bytes, self.checkpoint) = (file, half_bytes, self.checkpoint + 1);
-        (self.sequence, self.position) = (1, record.len() as u64);
+        self.file = file;
+        self.half_bytes = half_bytes;
+        self.checkpoint += 1;
+        self.sequence = 1;
+        self.position = record.len() as u64;
         Ok(())
     }
 
