@@ -127,11 +127,20 @@ pub fn tile(
             chosen.insert(start, candidate);
         }
     }
-    let (mut tiled, mut next, mut number) = (Vec::new(), offsets.start, 0);
+
+    let mut tiled = Vec::new();
+    let mut next = offsets.start;
+    let mut number = 0;
     for segment in chosen.into_values().map(Some).chain([None]) {
         let hole = next..segment.map_or(offsets.end, |segment| segment.base_offset);
-        tiled.extend((!hole.is_empty()).then(|| SegmentObject::unknown(hole, number, at_ms)));
-        tiled.extend(segment.inspect(|segment| (next, number) = (segment.offsets().end, segment.number)));
+        if !hole.is_empty() {
+            tiled.push(SegmentObject::unknown(hole, number, at_ms));
+        }
+        if let Some(segment) = segment {
+            next = segment.offsets().end;
+            number = segment.number;
+            tiled.push(segment);
+        }
     }
     tiled
 }

@@ -120,7 +120,9 @@ impl SegmentObject {
     /// Describes the object `name` as a copy of the file `uid`, if it has that file's number. Its size is unknown, so only
     /// a [survey](crate::Folder::survey) finds its batches. It is never written to a manifest.
     pub fn unlabelled(name: ObjectName, uid: SegmentUid, offsets: Range<Offset>) -> Option<Self> {
-        let (attempt, number, data_end) = (name.attempt(), uid.position(), crate::damage::OBJECT_BYTES_MAX - 1);
+        let attempt = name.attempt();
+        let number = uid.position();
+        let data_end = crate::damage::OBJECT_BYTES_MAX - 1;
         let rewrite = uid.rewrite();
         let object = Self { attempt, rewrite, data_end, size: data_end + 1, ..Self::unknown(offsets, number, 0) };
         Some(object).filter(|object| object.name() == name)

@@ -20,7 +20,8 @@ pub fn run(dir: &Path) -> Result<String, Error> {
     let options = Options { segment_bytes: 16 << 20, retention_bytes: Some(256 << 20), ..Options::default() };
     let log = Log::open(dir, options)?;
     let events = log.create_topic("events")?;
-    let (topic, start) = (events.clone(), events.end_offset());
+    let topic = events.clone();
+    let start = events.end_offset();
     let follower = std::thread::spawn(move || follow(&topic, start, start + COUNT));
 
     let mut appender = events.appender();

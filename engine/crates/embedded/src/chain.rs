@@ -125,7 +125,9 @@ impl Chain {
         let store = self.store()?.clone();
         self.open.segment.close();
         self.open.drain()?;
-        let (uid, base_offset) = (self.open.uid().next(), self.open.end_offset());
+
+        let uid = self.open.uid().next();
+        let base_offset = self.open.end_offset();
         assert!(base_offset > self.open.base_offset, "an empty segment must not roll over");
         assert!(base_offset <= self.offset_limit, "guarantee 4: every assigned offset must be reserved");
         if base_offset + SEGMENT_OFFSETS_MAX > self.offset_limit {
@@ -138,10 +140,12 @@ impl Chain {
             })?;
             self.offset_limit = limit;
         }
+
         let next = SegmentEntry { segment: store.create(spec(uid, base_offset, &self.options)), base_offset };
         let full = std::mem::replace(&mut self.open, next);
         let count = full.segment.local_end();
-        let (bytes, written_ms) = (full.segment.size_bytes(), written_ms(full.segment.max_time_ms(count)));
+        let bytes = full.segment.size_bytes();
+        let written_ms = written_ms(full.segment.max_time_ms(count));
         full.segment.end_at(count);
         self.sealed_bytes += bytes;
         self.sealed.push_back(Sealed { entry: full, bytes, written_ms });
@@ -152,7 +156,8 @@ impl Chain {
     /// Returns the segment that holds `offset`, or the one after the gap that it is in.
     pub(crate) fn find(&self, offset: u64) -> Result<&SegmentEntry, Error> {
         self.store()?;
-        let (start_offset, end_offset) = (self.start_offset, self.open.end_offset());
+        let start_offset = self.start_offset;
+        let end_offset = self.open.end_offset();
         if !(start_offset..=end_offset).contains(&offset) {
             return Err(Error::OutOfRange { offset, start_offset, end_offset });
         }

@@ -211,7 +211,8 @@ impl Log {
             return Ok(());
         }
         drop(self.retention.take());
-        let (shared, topics) = (&*self.shared, self.topics());
+        let shared = &*self.shared;
+        let topics = self.topics();
         // An error here leaves the segment failed, so the sync reports it.
         let ends: Vec<u64> = topics.iter().map(|topic| topic.chain().close()).collect();
         let synced = self.sync();

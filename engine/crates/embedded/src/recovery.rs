@@ -29,9 +29,11 @@ pub(crate) fn open(dir: &Path, options: Options) -> Result<Shared, Error> {
     if !store.stamp().accepts(found.as_ref().map(|manifest| manifest.stamp)) || found.is_none() && !files.is_empty() {
         return Err(Error::Mismatch { path });
     }
+
     let mut manifest = found.unwrap_or_default();
     let lost_page_cache = manifest.power_failures != store.power_failures();
     let may_have_lost = store.journal_is_torn() || lost_page_cache && manifest.durability == Durability::PageCache;
+
     let mut files_by_topic: BTreeMap<PartitionId, Vec<SegmentUid>> = BTreeMap::new();
     files.into_iter().for_each(|uid| files_by_topic.entry(uid.partition_id).or_default().push(uid));
     // Whether a hole in a file is a torn write or corruption depends on the durability with which it was written.
@@ -42,6 +44,7 @@ pub(crate) fn open(dir: &Path, options: Options) -> Result<Shared, Error> {
         let sealed = recover_topic(&store, &written_with, entry, &files, may_have_lost)?;
         topics.push((name.clone(), *entry, sealed));
     }
+
     manifest.stamp = store.stamp().now;
     manifest.power_failures = store.power_failures();
     manifest.durability = options.durability;
@@ -49,8 +52,10 @@ pub(crate) fn open(dir: &Path, options: Options) -> Result<Shared, Error> {
     store.sync(&[]).map_err(Error::from_store)?;
     let manifest = Arc::new(ManifestFile::create(path, manifest)?);
     store.begun(None);
+
     // The remaining files belong to deleted topics.
     files_by_topic.into_values().flatten().try_for_each(|uid| store.remove(uid)).map_err(Error::from_store)?;
+
     let shared = Shared { store, options, manifest, changing: Mutex::default(), topics: Mutex::default() };
     for (name, entry, sealed) in topics {
         let topic = Topic::new(&shared, &name, entry, sealed);
@@ -91,7 +96,8 @@ fn recover_topic(
     files: &[SegmentUid],
     mut may_have_lost: bool,
 ) -> Result<Vec<Sealed>, Error> {
-    let (mut sealed, mut end) = (Vec::new(), entry.start_offset);
+    let mut sealed = Vec::new();
+    let mut end = entry.start_offset;
     for &uid in files {
         let is_retained = uid.number >= entry.start_segment;
         let found = if is_retained { recover_segment(store, options, uid, end) } else { Ok(None) };
@@ -99,6 +105,7 @@ fn recover_topic(
             store.remove(uid).map_err(Error::from_store)?;
             continue;
         };
+
         if segment.entry.base_offset < end {
             return Err(Error::Storage(format!("segment {uid} overlaps the segment before it").into()));
         }
@@ -106,6 +113,7 @@ fn recover_topic(
         end = segment.entry.end_offset();
         sealed.push(segment);
     }
+
     entry.end_offset = end.max(if may_have_lost { entry.offset_limit } else { entry.end_offset });
     entry.offset_limit = entry.end_offset + RESERVED_OFFSETS;
     entry.open_segment = files.last().map_or(0, |uid| uid.number).max(entry.open_segment).max(entry.start_segment) + 1;
@@ -125,10 +133,12 @@ fn recover_segment(
     if recovered.count == 0 {
         return Ok(None);
     }
+
     let base_offset = chain::base_offset_of(recovered.epoch).unwrap_or(expected_offset);
     let bytes = segment.size_bytes();
     let summary = segment.summary()?;
     let newest_ms = summary.time_blocks().map(|(_, max_ms)| max_ms).max().filter(|_| summary.end() == recovered.count);
+
     if segment.sealed_count().is_some() {
         // This handle loads the index only if the segment is read.
         segment = store.sealed(spec(base_offset), recovered.count);
@@ -139,7 +149,9 @@ fn recover_segment(
         }
         segment.end_at(recovered.count);
     }
-    let (entry, written_ms) = (SegmentEntry { segment, base_offset }, chain::written_ms(newest_ms.unwrap_or(i64::MAX)));
+
+    let entry = SegmentEntry { segment, base_offset };
+    let written_ms = chain::written_ms(newest_ms.unwrap_or(i64::MAX));
     // Without one valid batch, the base offset is a guess that may be too low.
     let is_end_uncertain = recovered.possible_loss || chain::base_offset_of(recovered.epoch).is_none();
     Ok(Some((Sealed { entry, bytes, written_ms }, is_end_uncertain)))

@@ -25,7 +25,8 @@ impl Thread {
         if shared.options.retention_bytes.is_none() && shared.options.retention_age.is_none() {
             return Ok(None);
         }
-        let (shared, (stop, stopped)) = (Arc::clone(shared), channel());
+        let shared = Arc::clone(shared);
+        let (stop, stopped) = channel();
         let run = move || {
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 if let Err(error) = apply(&shared) {
@@ -51,27 +52,34 @@ impl Drop for Thread {
 /// Deletes the expired segments of all topics, with one write of the manifest.
 pub(crate) fn apply(shared: &Shared) -> Result<(), Error> {
     let _changing = shared.changing.lock();
-    let (options, now_ms) = (&shared.options, now_ms());
-    let (mut trims, mut rolled) = (Vec::new(), Ok(()));
+    let options = &shared.options;
+    let now_ms = now_ms();
+
+    let mut trims = Vec::new();
+    let mut rolled = Ok(());
     for topic in shared.all_topics() {
         let mut chain = topic.chain();
         if chain.open.segment.local_end() > 0 && is_old(*chain.in_use_since_ms.get_or_insert(now_ms), options, now_ms) {
             // A topic that cannot roll over must not stop the deletions, which may be what frees the disk.
             rolled = rolled.and(chain.roll_over(topic.name(), &shared.manifest));
         }
+
         let count = count_expired(&chain, options, now_ms);
         if count > 0 {
             trims.push((topic.clone(), count, chain.at(count).clone()));
         }
     }
+
     if !trims.is_empty() {
         shared.manifest.update(|manifest| {
             for (topic, _, first) in &trims {
                 let entry = manifest.entry(topic.name());
-                (entry.start_segment, entry.start_offset) = (first.uid().number, first.base_offset);
+                entry.start_segment = first.uid().number;
+                entry.start_offset = first.base_offset;
             }
         })?;
     }
+
     let expired: Vec<_> = trims.iter().flat_map(|(topic, count, _)| topic.chain().trim(*count)).collect();
     expired.into_iter().map(|uid| shared.store.remove(uid).map_err(Error::from_store)).fold(rolled, Result::and)
 }

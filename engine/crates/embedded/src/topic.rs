@@ -170,7 +170,9 @@ impl Topic {
 
 /// Writes and fsyncs the records of `topics`. A failed topic does not keep the others from being fsynced.
 pub(crate) fn sync(store: &Store, topics: &[Topic]) -> Result<(), Error> {
-    let (mut segments, mut open_numbers, mut written) = (Vec::new(), Vec::new(), Ok(()));
+    let mut segments = Vec::new();
+    let mut open_numbers = Vec::new();
+    let mut written = Ok(());
     for topic in topics {
         let chain = topic.chain();
         let open = chain.open.clone();

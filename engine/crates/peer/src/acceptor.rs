@@ -74,7 +74,8 @@ impl PeerListener {
         loop {
             let (Hello { from: node_id, incarnation_id, membership, levels, .. }, stream, share) =
                 self.accepted.recv().await?;
-            let (generation, level_max) = (membership.generation, levels.supported.max);
+            let generation = membership.generation;
+            let level_max = levels.supported.max;
             match stream.attach() {
                 Ok(stream) => {
                     let connection =
@@ -143,7 +144,8 @@ impl Acceptor {
     /// Accepts connections and performs their handshakes, until the future is dropped. Strangers can keep it busy, so
     /// it must not run on the Raft thread.
     pub async fn run(self, listener: TcpListener) {
-        let (this, mut handshakes) = (Arc::new(self), JoinSet::new());
+        let this = Arc::new(self);
+        let mut handshakes = JoinSet::new();
         loop {
             let (socket, from) = match listener.accept().await {
                 Ok(accepted) => accepted,
@@ -154,9 +156,11 @@ impl Acceptor {
                     continue;
                 }
             };
+
             let slots = if this.peers.transport.is_node_host(from.ip()) { &this.node_slots } else { &this.slots };
             let acquired = slots.acquire(from.ip()).await;
             let Ok(slot) = acquired.inspect_err(|lost| this.log_rejection(from, &lost.to_string())) else { continue };
+
             let this = Arc::clone(&this);
             while handshakes.try_join_next().is_some() {}
             handshakes.spawn(async move {
@@ -189,6 +193,7 @@ impl Acceptor {
         let hello = handshake::receive(&mut stream).await?;
         let reply = self.reply_to(&hello);
         let is_data = hello.purpose == Purpose::Data && reply.verdict == Verdict::Welcome;
+
         // Refused before the reply, so that the other node knows that no request has been sent.
         let too_many = || {
             let text = "its host has too many data connections; if it is a node, raise this node's open file limit";
@@ -198,6 +203,7 @@ impl Acceptor {
         // A stopping node has closed the listener, and also refuses the connection before the reply.
         let permit = if is_data { Some(self.data.reserve().await.map_err(io::Error::other)?) } else { None };
         handshake::answer(&mut stream, &reply).await?;
+
         if reply.verdict != Verdict::Welcome {
             let caller = Caller { from, is_node: stream.is_tls() };
             drop(stream);
@@ -207,13 +213,16 @@ impl Acceptor {
         if hello.purpose == Purpose::Join {
             return control::serve_once(stream, hello, &self.requests).await;
         }
+
         self.peers.learn(hello.from, &hello.address);
         let stream = stream.detach()?;
         if let Some((permit, share)) = permit.zip(share) {
             permit.send((hello, stream, share));
             return Ok(());
         }
-        let (requests, entry) = (self.requests.clone(), self.served.insert());
+
+        let requests = self.requests.clone();
+        let entry = self.served.insert();
         self.control_runtime.spawn(async move {
             match stream.attach() {
                 Ok(stream) => control::serve(stream, hello, requests, entry).await,
@@ -225,7 +234,8 @@ impl Acceptor {
 
     fn reply_to(&self, hello: &Hello) -> HelloReply {
         let local = &self.peers.local;
-        let (own, levels) = (local.membership(), PeerLevels::of(&local.level));
+        let own = local.membership();
+        let levels = PeerLevels::of(&local.level);
         let verdict = match verdict(hello, local.node_id, own.cluster_id) {
             // A joining node has no generation yet.
             Verdict::Welcome
@@ -240,6 +250,7 @@ impl Acceptor {
             Verdict::Welcome if !levels.is_compatible_with(hello.levels) => Verdict::Incompatible,
             verdict => verdict,
         };
+
         let is_entitled = hello.membership.cluster_id == own.cluster_id;
         let cluster_id = if is_entitled { own.cluster_id } else { handshake::fingerprint(own.cluster_id) };
         let membership = Membership { cluster_id, ..own };
@@ -271,6 +282,7 @@ impl Acceptor {
             let reason = "it names another cluster, but no node of that cluster answers at its address";
             return self.log_rejection(from, reason);
         }
+
         let mut claim = Claim { member: hello.address.clone(), is_trusted: is_node };
         // An empty node has nothing to stop, and little time before it founds a cluster.
         if has_cluster && !claim.is_trusted {
@@ -281,6 +293,7 @@ impl Acceptor {
                 }
             }
         }
+
         if has_cluster && self.problems.is_new(&from.ip().to_string(), "claim") {
             tracing::error!(
                 member = %claim.member, %from,
@@ -289,6 +302,7 @@ impl Acceptor {
                  block the sender from the peer port"
             );
         }
+
         self.claims.send_if_modified(|latest| {
             let replaces = claim.is_trusted || !latest.as_ref().is_some_and(|latest| latest.is_trusted);
             if replaces {

@@ -106,7 +106,8 @@ impl Backoff {
 
     /// Records a delay that has just ended. It is long if it is above `tolerated` times the factor.
     pub fn record_delay(&self, delay: Duration, tolerated: Duration) {
-        let (mut symptoms, tolerated) = (self.symptoms.lock(), tolerated * self.factor());
+        let mut symptoms = self.symptoms.lock();
+        let tolerated = tolerated * self.factor();
         if delay > tolerated / 2 {
             symptoms.needed = Some(Instant::now());
         }
@@ -146,7 +147,8 @@ impl Backoff {
     pub fn relax(&self) {
         let mut symptoms = self.symptoms.lock();
         if self.symptoms_factor() > 1 && symptoms.needed.is_none_or(|needed| needed.elapsed() >= self.for_lease(CALM)) {
-            (symptoms.weight, symptoms.needed) = (0, Some(Instant::now()));
+            symptoms.weight = 0;
+            symptoms.needed = Some(Instant::now());
             self.doublings.fetch_sub(1, Ordering::Relaxed);
             tracing::info!(factor = self.factor(), "the cluster responds faster again; shortening the timeouts");
         }

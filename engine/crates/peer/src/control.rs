@@ -130,6 +130,7 @@ async fn run_connection(
     let mut pending: HashMap<u64, oneshot::Sender<Result<Vec<u8>, CallError>>> = HashMap::new();
     let mut last_received = Instant::now();
     let mut next = Some(first);
+
     for id in 0.. {
         let call = loop {
             if let Some(call) = next.take() {
@@ -151,6 +152,7 @@ async fn run_connection(
             }
         };
         let Some(call) = call.filter(|_| is_current()) else { break };
+
         if pending.is_empty() {
             last_received = Instant::now();
         }
@@ -160,6 +162,7 @@ async fn run_connection(
             break;
         }
     }
+
     for (_, waiting) in pending {
         let _ = waiting.send(Err(CallError::Lost));
     }
@@ -199,7 +202,8 @@ async fn read_frame(read: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "a frame is too large or too small"));
     }
     let rest = async {
-        let (id, body_bytes) = (read.read_u64_le().await?, length - 8);
+        let id = read.read_u64_le().await?;
+        let body_bytes = length - 8;
         // The buffer grows with the bytes that arrive, not with those that were announced.
         let mut body = Vec::with_capacity(body_bytes.min(BUFFER_BYTES));
         if read.take(body_bytes as u64).read_to_end(&mut body).await? < body_bytes {
@@ -237,6 +241,7 @@ pub(crate) async fn serve_once(mut stream: Stream, from: Hello, requests: &mpsc:
 pub(crate) async fn serve(stream: Stream, from: Hello, requests: mpsc::Sender<Incoming>, entry: Entry) {
     let (read, mut write) = stream.into_split();
     let mut frames = read_frames(read);
+
     let (replies, mut outgoing) = mpsc::channel::<Vec<u8>>(REQUESTS_MAX);
     let writer = tokio::spawn(async move {
         while let Some(frame) = outgoing.recv().await {
@@ -245,7 +250,9 @@ pub(crate) async fn serve(stream: Stream, from: Hello, requests: mpsc::Sender<In
             }
         }
     });
-    let (from, slots) = (Arc::new(from), Arc::new(Semaphore::new(REQUESTS_MAX)));
+
+    let from = Arc::new(from);
+    let slots = Arc::new(Semaphore::new(REQUESTS_MAX));
     let dispatch = async {
         while let Some((id, body)) = frames.recv().await {
             entry.used();
@@ -264,6 +271,7 @@ pub(crate) async fn serve(stream: Stream, from: Hello, requests: mpsc::Sender<In
             });
         }
     };
+
     tokio::select! {
         biased;
         () = entry.evicted() => {}

@@ -177,6 +177,7 @@ impl Hello {
             .into_iter()
             .find(|known| *known as u32 == purpose)
             .ok_or_else(|| invalid("unknown purpose"))?;
+
         let length = u32_at(&bytes, 64) as usize;
         if length > ADDRESS_BYTES_MAX {
             return Err(invalid("address too long"));
@@ -186,7 +187,10 @@ impl Hello {
         // The address appears in logs and errors.
         let address = String::from_utf8(address).ok().filter(|address| !address.contains(char::is_control));
         let address = address.ok_or_else(|| invalid("address is not printable"))?;
-        let (from, incarnation_id, to) = (NodeId(u64_at(&bytes, 40)), u64_at(&bytes, 48), NodeId(u64_at(&bytes, 56)));
+
+        let from = NodeId(u64_at(&bytes, 40));
+        let incarnation_id = u64_at(&bytes, 48);
+        let to = NodeId(u64_at(&bytes, 56));
         Ok(Hello { purpose, membership, from, incarnation_id, to, address, levels: read_end(stream).await? })
     }
 }
@@ -207,7 +211,8 @@ impl HelloReply {
                 .into_iter()
                 .find(|known| *known as u32 == verdict)
                 .ok_or_else(|| invalid("unknown verdict"))?;
-        let (node_id, incarnation_id) = (NodeId(u64_at(&bytes, 40)), u64_at(&bytes, 48));
+        let node_id = NodeId(u64_at(&bytes, 40));
+        let incarnation_id = u64_at(&bytes, 48);
         Ok(HelloReply { verdict, membership, node_id, incarnation_id, levels: read_end(stream).await? })
     }
 }

@@ -230,13 +230,15 @@ impl Peers {
             });
             match greeted {
                 Ok((stream, answer)) => {
-                    let (incarnation_id, generation) = (answer.incarnation_id, answer.membership.generation);
+                    let incarnation_id = answer.incarnation_id;
+                    let generation = answer.membership.generation;
                     let level_max = answer.levels.supported.max;
                     return Ok(DataConnection { node_id, incarnation_id, generation, level_max, stream, _share: None });
                 }
                 Err(error) => last = error,
             }
         }
+
         self.suspect(node_id);
         Err(last)
     }

@@ -48,7 +48,8 @@ impl Served {
             let number = *idlest.expect("the table is full").0;
             table.by_number.remove(&number).expect("it was just found").evicted.notify_one();
         }
-        let (number, usage) = (table.next_number, Arc::<Usage>::default());
+        let number = table.next_number;
+        let usage = Arc::<Usage>::default();
         table.next_number += 1;
         table.by_number.insert(number, Arc::clone(&usage));
         Entry { number, usage, table: self.clone() }
