@@ -35,12 +35,13 @@ ifneq ($(and $(filter bench-all bench-baseline setup test-benchmark,$(MAKECMDGOA
 $(error The benchmark needs Linux, because it measures through /proc. Run it in a Linux VM. For the broker itself, see docs/install.md)
 endif
 
-# The revision to compare against: make bench-baseline REV=main~20
-REV ?= d547933
+# The revision to compare against: make bench-baseline REV=main~20. The default, 0.5.0, is the oldest that works.
+REV ?= 90cfe28b
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
 # The revision of the latest release. The suite `upgrade` rolls a cluster from it to the working tree and back.
-PREVIOUS_RELEASE := 50ac37597c0e
+# It is empty until 0.6.0, the first release that later ones are compatible with.
+PREVIOUS_RELEASE :=
 
 # Local cluster options: make cluster-bootstrap NODES=5 SECURE=1, make cluster-kill N=2
 NODES ?=
