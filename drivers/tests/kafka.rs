@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use walrus_drivers::kafka::{Kafka, KafkaJava};
-use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System, Tools};
+use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
