@@ -139,7 +139,7 @@ fn code(text: &str) -> String {
 fn is_test(file: &Path) -> bool {
     let name = file.file_stem().unwrap_or_default().to_string_lossy();
     let is_in_tests = file.parent().is_some_and(|folder| folder.ends_with("tests"));
-    is_in_tests || name.ends_with("tests") || file.iter().any(|part| part == "golden")
+    is_in_tests || name.ends_with("tests") || name == "fixture" || file.iter().any(|part| part == "golden")
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {

@@ -7,9 +7,9 @@ use walrus_drivers::remote::RemoteCluster;
 use walrus_drivers::{Durability, Tools, registry, slow_fsync};
 use walrus_faults::{DiskSize, Machine};
 
-use crate::plan::case::{Case, Kind};
 use crate::plan::profile::{RowName, natural_deployment};
 use crate::plan::{MODEL, Plan, survival};
+use crate::results::case::{Case, Kind};
 use crate::results::survival::NAME as SURVIVAL;
 use crate::run::preflight::Finding;
 

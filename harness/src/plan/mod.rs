@@ -4,7 +4,6 @@
 //! all the rows that are compared in it. In each *round* of a block, every row runs once. The *ceilings* are
 //! pseudo-systems that bound the results: `raw` is the bare hardware and `null` is the load generator alone.
 
-pub mod case;
 pub mod order;
 pub mod profile;
 pub mod resume;
@@ -19,9 +18,9 @@ use walrus_drivers::protocol::Protocol;
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Ceiling, Deployment, Durability, registry};
 
-use self::case::{Case, Kind};
 use self::profile::{BlockTable, Profile, RowName};
 use crate::host::Throttle;
+use crate::results::case::{Case, Kind};
 use crate::results::survival::NAME as SURVIVAL;
 use walrus_worker::protocol::Load;
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::Deserialize;
 use walrus_drivers::{Ceiling, Deployment, registry};
 
-use crate::plan::case::{Case, Kind};
+use crate::results::case::{Case, Kind};
 
 const TEXTS: [(&str, &str); 4] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),

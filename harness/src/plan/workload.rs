@@ -11,7 +11,7 @@
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::case::Case;
+use crate::results::case::Case;
 
 /// The built-in workloads.
 const TEXTS: [(&str, &str); 24] = [

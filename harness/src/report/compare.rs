@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use super::{provenance, text, view};
-use crate::plan::case::Kind;
+use crate::results::case::Kind;
 use crate::results::measure::Measure;
 use crate::results::verdict::Ratio;
 use crate::results::{Results, RowGroup, RowKey, labels};

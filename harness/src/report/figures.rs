@@ -7,7 +7,7 @@ use super::scorecard::Scorecard;
 use super::view::{self, View};
 use crate::chart::overview::{Overview, Row};
 use crate::chart::{Bar, Figure, Plot, Section, Series, Strip};
-use crate::plan::case::Kind;
+use crate::results::case::Kind;
 use crate::results::csv::ThroughputRow;
 use crate::results::measure::Measure;
 use crate::results::stats::Better;

@@ -3,7 +3,7 @@
 use walrus_drivers::Client;
 
 use super::view::{self, View};
-use crate::plan::case::Kind;
+use crate::results::case::Kind;
 use crate::results::measure::{Measure, Reading};
 use crate::results::stats::Better;
 use crate::results::units::seconds;

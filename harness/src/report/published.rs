@@ -14,8 +14,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use walrus_drivers::Client;
 
-use crate::plan::case::Kind;
 use crate::report::{machines, provenance};
+use crate::results::case::Kind;
 use crate::results::csv::SummaryRow;
 use crate::results::flags::Flag;
 use crate::results::survival::{Event, SurvivalRow};

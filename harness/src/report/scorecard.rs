@@ -17,7 +17,7 @@ use super::line::{self, Line};
 use super::survival;
 use super::view::{self, View};
 use crate::chart::Tone;
-use crate::plan::case::Kind;
+use crate::results::case::Kind;
 use crate::results::csv::Twin;
 use crate::results::measure::Measure;
 use crate::results::verdict::Verdict;

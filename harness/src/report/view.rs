@@ -3,7 +3,7 @@
 use walrus_drivers::Client;
 
 use crate::chart::Tone;
-use crate::plan::case::Kind;
+use crate::results::case::Kind;
 use crate::results::csv::{SummaryRow, Twin};
 use crate::results::flags::Flag;
 use crate::results::measure::{Measure, Reading};

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use walrus_drivers::{Ceiling, Client, Deployment};
 
 use super::flags::{Flag, Flags};
-use crate::plan::case::Case;
+use crate::results::case::Case;
 
 /// An error while reading or writing a CSV file.
 #[derive(Debug, thiserror::Error)]

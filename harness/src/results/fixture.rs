@@ -6,8 +6,8 @@ use serde_json::json;
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Client, Deployment, registry};
 
-use crate::plan::case::{Case, Kind};
 use crate::plan::profile::RowName;
+use crate::results::case::{Case, Kind};
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
 use crate::results::flags::Flag;
 use crate::results::survival::{Crash, Event, Setting, SurvivalRow};

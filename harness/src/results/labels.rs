@@ -3,8 +3,8 @@
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Client, Deployment, Durability};
 
-use crate::plan::case::{Case, Kind};
 use crate::results::RowKey;
+use crate::results::case::{Case, Kind};
 use crate::results::csv::Twin;
 use crate::results::units::thousands;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::plan::case::Kind;
 use crate::results::RowKey;
+use crate::results::case::Kind;
 use crate::results::csv::SummaryRow;
 use crate::results::stats::{Better, Spread};
 use crate::results::units::{human, human_us, thousands, three_digits};

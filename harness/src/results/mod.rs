@@ -7,6 +7,7 @@
 //!
 //! If a row violated its guarantees, its other rounds are excluded too.
 
+pub mod case;
 pub mod csv;
 #[cfg(test)]
 pub mod fixture;
@@ -27,7 +28,7 @@ use self::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
 use self::measure::Measure;
 use self::stats::Spread;
 use self::survival::SurvivalRow;
-use crate::plan::case::Case;
+use crate::results::case::Case;
 
 /// Name of the file with machine, versions and settings.
 pub const ENV_FILE: &str = "env.json";

@@ -6,9 +6,9 @@
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Ceiling, Durability};
 
-use crate::plan::case::{Case, Kind};
 use crate::plan::profile::{Profile, RowName, needs_warm_up};
 use crate::plan::{Block, Plan, page_cache_bytes};
+use crate::results::case::{Case, Kind};
 use crate::run::WARM_PASSES;
 use crate::run::warm_up::WarmUp;
 use walrus_worker::protocol::Load;

@@ -6,7 +6,7 @@ use walrus_drivers::{Ceiling, Durability, Guarantees};
 use super::{Outcome, Run, Task};
 use crate::host::meter::Reading;
 use crate::host::proc::Device;
-use crate::plan::case::Kind;
+use crate::results::case::Kind;
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
 use crate::results::flags::Flag;
 use walrus_worker::histogram;

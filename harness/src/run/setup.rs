@@ -4,8 +4,8 @@ use walrus_drivers::{Deployment, Setup};
 
 use super::{Env, Task};
 use crate::error::RunError;
-use crate::plan::case::{Case, Kind};
 use crate::plan::{MODEL, settings};
+use crate::results::case::{Case, Kind};
 
 /// Returns the setup for a task. For a shared server, the caller sets the endpoint and the topics afterwards.
 pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {

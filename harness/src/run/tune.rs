@@ -2,8 +2,8 @@
 
 use crate::error::{RunError, check_stop};
 use crate::plan::Plan;
-use crate::plan::case::Case;
 use crate::plan::profile::RowName;
+use crate::results::case::Case;
 use crate::results::flags::Flags;
 use crate::run;
 use crate::run::warm_servers::WarmServers;

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use walrus_drivers::{Server, Setup, System};
 
 use crate::error::RunError;
-use crate::plan::case::Kind;
+use crate::results::case::Kind;
 use crate::run::Task;
 use crate::run::warm_up::{WarmUp, await_deletion, remove_topics};
 

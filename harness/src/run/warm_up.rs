@@ -16,7 +16,7 @@ use walrus_drivers::{Codec, Queue, Server, Setup, System, Usage};
 use crate::error::{RunError, check_stop};
 use crate::host::jit::{self, Jit};
 use crate::host::{cores, proc};
-use crate::plan::case::{Case, Kind};
+use crate::results::case::{Case, Kind};
 use crate::run::watch::{WORKER_TIMEOUT, wait_ready};
 use crate::run::worker::Worker;
 use crate::run::{Task, compaction};

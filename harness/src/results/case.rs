@@ -1,6 +1,6 @@
 //! A case: one load, described by independent parameters.
 //!
-//! The fields of [`Case`] are both the keys of a [workload file](super::workload) and columns of `summary.csv`. A
+//! The fields of [`Case`] are both the keys of a [workload file](crate::plan::workload) and columns of `summary.csv`. A
 //! parameter never switches another one on; [`Case::check`] refuses those that contradict each other.
 
 use serde::{Deserialize, Serialize};
