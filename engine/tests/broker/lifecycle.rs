@@ -158,7 +158,7 @@ fn a_directory_with_an_unknown_format_version_is_rejected() {
     bytes[8] = 99;
     std::fs::write(&path, bytes).expect("writes");
     let error = start_error(broker.dir.path());
-    assert!(error.contains("metadata format 99") && error.contains("reads format 3"), "{error}");
+    assert!(error.contains("metadata format 99") && error.contains("reads format 4"), "{error}");
 }
 
 #[test]

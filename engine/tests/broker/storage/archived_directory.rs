@@ -4,6 +4,7 @@
 //! format, with `UPDATE_GOLDEN=1 cargo test --test broker archived_directory`.
 
 use std::fs;
+use std::io::Write;
 use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
@@ -20,6 +21,8 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::{Compression, RecordBatchDecoder};
 use serde_json::{Value, json};
 use walrus_common::platform::disk::{Disk, RealDisk};
+use walrus_common::records::kafka::HEADER_BYTES;
+use walrus_testkit::compression::with_records;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_request, batch, call, idempotent_batch, name, produce_request};
 use walrus_testkit::process::Broker;
@@ -29,7 +32,6 @@ use crate::support::TestBroker;
 
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/broker/storage/golden/data.tar.gz");
 const REGISTER_SYNCED: &str = "REGISTER synced durability=synced segment_entries=40 retention_bytes=1073741824";
-const CODECS: [Compression; 4] = [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
 
 #[test]
 fn opens_with_records_settings_and_offsets_intact() {
@@ -117,10 +119,18 @@ fn produce_batches(client: &mut RawClient) {
         assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
     };
 
-    for (first, codec) in (0..).step_by(5).zip(CODECS) {
-        let values: Vec<String> = (first..first + 5).map(compressible).collect();
-        produce("compressed", batch(&values, codec));
-    }
+    let five_from = |first, codec| batch(&(first..first + 5).map(compressible).collect::<Vec<_>>(), codec);
+    produce("compressed", five_from(0, Compression::Gzip));
+    produce("compressed", five_from(5, Compression::Snappy));
+
+    // `kafka-protocol` is built without the other two codecs.
+    let plain = five_from(10, Compression::None);
+    let mut lz4 = lz4_flex::frame::FrameEncoder::new(Vec::new());
+    lz4.write_all(&plain[HEADER_BYTES..]).expect("writes to memory");
+    produce("compressed", with_records(&plain, Compression::Lz4 as u8, &lz4.finish().expect("writes to memory")));
+    let plain = five_from(15, Compression::None);
+    let zstd = zstd::encode_all(&plain[HEADER_BYTES..], 0).expect("writes to memory");
+    produce("compressed", with_records(&plain, Compression::Zstd as u8, &zstd));
 
     let producer = kafka_call(client, &InitProducerIdRequest::default().with_transactional_id(None), 1);
     for (sequence, values) in [(0, ["0", "1", "2"]), (3, ["3", "4", "5"])] {
