@@ -110,17 +110,19 @@ def show_status(cluster: Cluster) -> None:
         row = known.get(node.number, {})
         if pids[node.number] is None:
             # The node's last reported state predates its exit.
-            row = {**row, "reachable": False, "lease_left_ms": None, "applied": None}
+            row = {**row, "reachable": False, "lease_remaining_ms": None, "applied": None}
         rows.append((str(node.number), str(pids[node.number] or "–"), state_of(pids[node.number], row),
-                     raft_of(status, row), milliseconds(row.get("lease_left_ms")), str(row.get("leads", "–")),
+                     raft_of(status, row), milliseconds(row.get("lease_remaining_ms")), str(row.get("leads", "–")),
                      str(row.get("segments", "–")),
                      behind(status, row), f"{HOST}:{node.client_port}", f"{node.admin_url}/"))
     print_table(rows)
     if status is None:
         print("\nno node answers" + ("; `make cluster-bootstrap` starts them again" if not any(pids.values()) else ""))
         return
-    loss = f", {status['possible_losses']} with possible loss" if status["possible_losses"] else ""
-    loss += f", {status['under_replicated']} under-replicated" if status["under_replicated"] else ""
+    losses = status["data_loss_events"]
+    under_replicated = status["under_replicated_segments"]
+    loss = f", {losses} with possible loss" if losses else ""
+    loss += f", {under_replicated} under-replicated" if under_replicated else ""
     trouble = f"; not ready: {status['not_ready']}" if status["not_ready"] else ""
     print(f"\n{counted(status['topics_total'], 'topic')}, {counted(status['segments_total'], 'segment')}{loss}; "
           f"as node {status['node_id']} sees it{trouble}")

@@ -30,7 +30,7 @@ pub struct PartitionStatus {
     /// Node ids of the last segment's replicas.
     pub replicas: Vec<NodeId>,
     /// Number of segments with too few complete replicas.
-    pub under_replicated: usize,
+    pub under_replicated_segments: usize,
     pub write_quorum: u32,
     /// The log start offset.
     pub first_offset: Offset,
@@ -132,7 +132,7 @@ fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Parti
         epoch: last.epoch,
         phase: phase(&last.phase, &partition.append_state()),
         replicas: last.replicas.iter().map(|replica| replica.node_id).collect(),
-        under_replicated: under_replicated_segments(state, info),
+        under_replicated_segments: under_replicated_segments(state, info),
         write_quorum: last.write_quorum,
         first_offset: offsets.log_start_offset,
         next_offset: offsets.high_watermark,

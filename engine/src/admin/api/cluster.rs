@@ -140,9 +140,9 @@ impl Api {
             "bytes_total": visible().map(|topic| topic.bytes).sum::<u64>(),
             "remote_bytes_total": visible().map(|topic| topic.remote_bytes).sum::<u64>(),
             "segments_total": total(snapshot, |topic| topic.segments),
-            "under_replicated": total(snapshot, |topic| topic.under_replicated_segments),
+            "under_replicated_segments": total(snapshot, |topic| topic.under_replicated_segments),
             "under_replicated_partitions": total(snapshot, |topic| topic.under_replicated + topic.unavailable),
-            "possible_losses": total(snapshot, |topic| topic.losses as usize),
+            "data_loss_events": total(snapshot, |topic| topic.losses as usize),
         })
     }
 }
@@ -169,11 +169,11 @@ fn node_row(snapshot: &Snapshot, id: NodeId, info: &NodeInfo) -> Value {
         "reachable": snapshot.is_reachable(id),
         "leads": totals.leads,
         "segments": totals.segments,
-        "stored_bytes": summary.map(|node| node.stored_bytes.unwrap_or(totals.stored_bytes)),
+        "stored_bytes": summary.map(|node| node.stored_bytes),
         "lagging_partitions": totals.lagging_partitions,
         "ready": summary.map(|node| node.not_ready.is_none()),
         "applied": summary.map(|node| node.applied),
-        "lease_left_ms": summary.and_then(|node| node.lease_left_ms),
+        "lease_remaining_ms": summary.and_then(|node| node.lease_remaining_ms),
         "connections": summary.map(|node| node.connections),
         "records_in": summary.map(|node| node.records_in),
         "bytes_in": summary.map(|node| node.bytes_in),

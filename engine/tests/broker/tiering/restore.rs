@@ -157,7 +157,8 @@ fn a_missing_object_is_named_and_costs_only_itself_once_its_loss_is_accepted() {
     );
     let page = crate::admin::get(tiered.broker.admin_address().expect("has an admin port"), "/status.json").2;
     let page: Value = serde_json::from_str(&page).expect("is JSON");
-    let totals = ["possible_losses", "under_replicated_partitions", "under_replicated"].map(|name| &page[name]);
+    let totals =
+        ["data_loss_events", "under_replicated_partitions", "under_replicated_segments"].map(|name| &page[name]);
     assert_eq!((json!(totals), page["remote_bytes_total"].as_u64() > Some(0)), (json!([1, 0, 0]), true));
     assert_eq!(json(&tiered.broker, "cluster accept-loss")["accepted"], json!(["t"]));
     assert_eq!(attempt(&tiered.broker, "cluster status").0, Some(0));

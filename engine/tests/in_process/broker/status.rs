@@ -31,5 +31,5 @@ fn the_totals_of_a_topic_and_of_its_node_add_up() {
     let bytes = (2 * RECORDS + 3) * BATCH_BYTES;
     assert_eq!((topic.partitions, topic.segments, topic.bytes, topic.losses, topic.incomplete), (1, 3, bytes, 1, 1));
     assert_eq!([topic.under_replicated_segments, topic.under_replicated, topic.unavailable, topic.failing], [0; 4]);
-    assert_eq!((totals.leads, totals.segments, totals.stored_bytes, &topic.unhealthy[..]), (1, 3, bytes, &[0][..]));
+    assert_eq!((totals.leads, totals.segments, &topic.unhealthy[..]), (1, 3, &[0][..]));
 }

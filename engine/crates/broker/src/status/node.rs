@@ -44,7 +44,7 @@ impl Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             not_ready: not_ready(broker).map(str::to_owned),
             applied,
-            lease_left_ms: lease_remaining_ms(broker),
+            lease_remaining_ms: lease_remaining_ms(broker),
             uptime_ms: counters.started.elapsed().as_millis() as u64,
             connections: broker.connections.used() as u64,
             records_in: counters.records_in.load(Ordering::Relaxed),
@@ -60,7 +60,7 @@ impl Status {
             expired_certificates: expired_certificates(broker),
             unreadable_replicas: log.unreadable_replicas().len() as u64,
             failing,
-            stored_bytes: Some(log.partitions().all().iter().filter_map(|partition| log.stored_bytes(partition)).sum()),
+            stored_bytes: log.partitions().all().iter().filter_map(|partition| log.stored_bytes(partition)).sum(),
         }
     }
 
@@ -101,7 +101,7 @@ impl Status {
             half_open: broker.context.metadata.is_half_open(),
             expired_certificates: report.expired_certificates.clone(),
             slow_nodes: broker.context.metadata.slow_nodes(),
-            lease_remaining_ms: report.lease_left_ms,
+            lease_remaining_ms: report.lease_remaining_ms,
             timeout_factor: broker.context.peers.backoff().factor().into(),
             leader_partitions: broker
                 .context

@@ -29,8 +29,6 @@ pub struct Snapshot {
 pub struct NodeTotals {
     pub leads: usize,
     pub segments: usize,
-    /// An estimate, which assumes that a partition's sealed segments have the same size.
-    pub stored_bytes: u64,
     pub lagging_partitions: usize,
 }
 
@@ -94,12 +92,10 @@ impl Snapshot {
             topic.unhealthy.push(info.index);
         }
 
-        let average_bytes = sealed_bytes / (info.segments.len() as u64 - 1).max(1);
         for (example, count) in info.segments.replica_sets() {
             for replica in &example.replicas {
                 let Some(node) = self.nodes.get_mut(&replica.node_id) else { continue };
                 node.segments += count;
-                node.stored_bytes += if example.is_sealed() { average_bytes * count as u64 } else { open_bytes };
             }
         }
         for (id, node) in &mut self.nodes {

@@ -18,7 +18,7 @@ pub struct NodeReport {
     /// Index of the last applied Raft entry.
     pub applied: u64,
     /// `None` if the lease does not expire, as in a single-node cluster.
-    pub lease_left_ms: Option<u64>,
+    pub lease_remaining_ms: Option<u64>,
     /// Time since the node started.
     pub uptime_ms: u64,
     /// Number of open client connections.
@@ -53,8 +53,7 @@ pub struct NodeReport {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<FailingRequest>,
     /// The size of the node's replicas.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stored_bytes: Option<u64>,
+    pub stored_bytes: u64,
 }
 
 impl NodeReport {
