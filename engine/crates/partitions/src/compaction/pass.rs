@@ -294,7 +294,7 @@ pub(super) async fn feed(
                 let what = format!("failed to rewrite the batch at offset {}", batches[0].0.base_offset);
                 if error.kind() == io::ErrorKind::FileTooLarge {
                     let text = format!("{what}: {error}; raise --request-memory-bytes and --write-buffer-bytes");
-                    return Err(BrokerError::new(ErrorKind::Internal, text));
+                    return Err(BrokerError::new(ErrorKind::MessageTooLarge, text));
                 }
                 return Err(internal(&what, &error));
             }
