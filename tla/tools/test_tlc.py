@@ -206,6 +206,11 @@ class ResultsAreCurrent(unittest.TestCase):
         marks = inputs.mutant_inputs(inputs.load_mutants(), inputs.load_configs())
         self.assert_good("mutants", results.MUTANT_HEAD, marks, lambda row: row[3] != "")
 
+    def test_indentation_is_an_input_but_a_comment_is_not(self):
+        nested = "A == \\/ /\\ x\n        /\\ y\n"
+        self.assertEqual(inputs.code_of(nested), inputs.code_of(f"(* Two\nlines. *)\n{nested}\\* One line.\n"))
+        self.assertNotEqual(inputs.code_of(nested), inputs.code_of(nested.replace("        ", "     ")))
+
     def test_a_pass_counts_only_for_the_same_inputs_and_the_same_tlc(self):
         name, *_, version, mark = results.rows_before("run", results.RUN_HEAD)["Move-small"]
         self.assertTrue(results.has_passed(name, version, mark))

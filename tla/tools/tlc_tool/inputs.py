@@ -110,12 +110,17 @@ def spec_text(name):
     return text + "".join(spec_text(other) for other in names if (TLA / f"{other}.tla").is_file())
 
 
-# Fingerprints of the inputs that a result depends on. Comments and whitespace are ignored.
+# Fingerprints of the inputs that a result depends on.
+
+def code_of(text):
+    """Returns `text` without comments and empty lines. Columns stay, because they decide how conjunctions nest."""
+    blanked = re.sub(r"\(\*.*?\*\)", lambda comment: re.sub(r".", " ", comment[0]), text, flags=re.S)
+    return "\n".join(line.rstrip() for line in strip_comments(blanked).splitlines() if line.strip())
+
 
 def fingerprint(config, *more):
     """Returns a six-digit hash of the specification, the configuration, and `more`."""
-    texts = [spec_text(config.spec), config.text]
-    code = [" ".join(strip_comments(re.sub(r"\(\*.*?\*\)", "", text, flags=re.S)).split()) for text in texts]
+    code = [code_of(spec_text(config.spec)), code_of(config.text)]
     return hashlib.sha256("\0".join([*code, *more]).encode()).hexdigest()[:6]
 
 
