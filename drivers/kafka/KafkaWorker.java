@@ -177,6 +177,7 @@ public final class KafkaWorker {
         final int producers;
         /** Brokers, with ids from 1. */
         final int nodes;
+        final int replicas;
         final long windowBytes;
         final boolean oneInFlight;
         final int bytesMin;
@@ -199,6 +200,7 @@ public final class KafkaWorker {
             setup.required("topics").forEach(name -> topics.add(name.asText()));
             producers = setup.required("producers").asInt();
             nodes = setup.path("nodes").asInt(1);
+            replicas = setup.required("replicas").asInt();
             oneInFlight = setup.required("one_in_flight").asBoolean();
             windowBytes = oneInFlight ? 0 : setup.required("in_flight_bytes").asLong();
             bytesMin = job.required("record_bytes").required("min").asInt();
@@ -218,6 +220,7 @@ public final class KafkaWorker {
             topics.add(topic);
             producers = other.producers;
             nodes = other.nodes;
+            replicas = other.replicas;
             oneInFlight = false;
             windowBytes = 1 << 20;
             bytesMin = 64;
@@ -275,7 +278,7 @@ public final class KafkaWorker {
                 return new NewTopic(name, 1, (short) 1);
             }
             List<Integer> brokers = new ArrayList<>();
-            for (int next = 0; next < Math.min(nodes, 3); next++) {
+            for (int next = 0; next < replicas; next++) {
                 brokers.add((index + next) % nodes + 1);
             }
             return new NewTopic(name, Map.of(0, brokers));

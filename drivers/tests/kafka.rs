@@ -224,7 +224,7 @@ fn the_java_client_speaks_the_workers_protocol() {
     let session = KafkaJava.open(&setup).unwrap();
     let mut sent_by_all = 0;
     for producer in 0..2_u32 {
-        let claim = &drained["claims"][producer as usize];
+        let claim = &drained["acked_sets"][producer as usize];
         let sent = claim["sent"].as_u64().unwrap();
         sent_by_all += sent;
         // The payload is shared: one producer may have sent all of it before the other's thread began.

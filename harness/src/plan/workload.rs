@@ -8,6 +8,8 @@
 //! systems = ["walrus"]        # only these (default: all)
 //! ```
 
+use std::collections::HashSet;
+
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -101,6 +103,11 @@ fn parse(name: &str, text: &str, rates_per_s: &[u64]) -> Result<Workload, String
         }
         cases.extend(expand(&parameters)?.into_iter().map(|case| (case, systems.clone())));
     }
+
+    let mut keys = HashSet::new();
+    if let Some((case, _)) = cases.iter().find(|(case, _)| !keys.insert(case.key())) {
+        return Err(format!("two cases would have the run id `{}`; put them into separate workloads", case.key()));
+    }
     Ok(Workload { name: name.to_owned(), about: file.about, cases })
 }
 
@@ -109,6 +116,9 @@ fn expand(parameters: &Map<String, Value>) -> Result<Vec<Case>, String> {
     let mut cases = vec![Case::default()];
     for (key, value) in parameters {
         let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+        if values.is_empty() {
+            return Err(format!("`{key}` is an empty list"));
+        }
         let combinations = cases.iter().flat_map(|case| values.iter().map(move |value| with(case, key, value)));
         cases = combinations.collect::<Result<_, _>>()?;
     }
@@ -127,16 +137,12 @@ fn with(case: &Case, key: &str, value: &Value) -> Result<Case, String> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::collections::HashSet;
-
     use super::*;
 
     #[test]
-    fn every_workload_parses_and_its_cases_have_different_keys() {
+    fn every_workload_parses() {
         for name in names() {
-            let workload = find(name, &[]).unwrap();
-            let keys: HashSet<String> = workload.cases.iter().map(|(case, _)| case.key()).collect();
-            assert_eq!(keys.len(), workload.cases.len(), "{name}");
+            find(name, &[]).unwrap();
         }
         assert!(find("wirtes", &[]).unwrap_err().to_string().contains("writes-burst"));
     }
@@ -149,8 +155,8 @@ mod tests {
     #[test]
     fn lists_make_a_case_for_each_combination_and_change_no_other_parameter() {
         let expected =
-            [(1, 1), (1, 3), (16, 1), (16, 3)].map(|(partitions, nodes)| Case { partitions, nodes, ..Case::default() });
-        let found: HashSet<Case> = cases("partitions = [1, 16]\nnodes = [1, 3]").unwrap().into_iter().collect();
+            [(1, 1), (1, 3), (16, 1), (16, 3)].map(|(topics, nodes)| Case { topics, nodes, ..Case::default() });
+        let found: HashSet<Case> = cases("topics = [1, 16]\nnodes = [1, 3]").unwrap().into_iter().collect();
         assert_eq!(found, HashSet::from(expected));
     }
 
@@ -161,6 +167,10 @@ mod tests {
             ("codec = 'zip'", "`codec`: unknown variant"),
             ("kind = 'tail'", "needs `rate_per_s`"),
             ("workers = 4", "cannot have `workers`"),
+            ("partitions = []", "`partitions` is an empty list"),
+            ("partitions = [1, 16]", "two cases would have the run id"),
+            ("topics = 0", "must be at least 1"),
+            ("latency_settings = true\ndurability = 'synced'", "`latency_settings` replaces"),
             ("replicas = 3", "`replicas` must be"),
         ] {
             let error = cases(parameters).unwrap_err();

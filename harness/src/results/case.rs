@@ -224,7 +224,14 @@ impl Case {
         let has_volume = kind == Kind::Burst || kind.is_read();
         let needs_segments = is_compaction || self.retention_bytes.is_some();
         let lingers = self.linger_ms.is_some_and(|ms| ms > 0);
+        let counts = [self.producers, self.topics, self.partitions];
         let contradictions = [
+            (counts.contains(&0), "`producers`, `topics` and `partitions` must be at least 1"),
+            (is_compaction && counts != [1; 3], "compaction needs one producer, one topic and one partition"),
+            (
+                self.latency_settings && self.durability == Durability::Synced,
+                "`latency_settings` replaces the settings that make a system `synced`",
+            ),
             (!(1..=self.nodes).contains(&self.replicas), "`replicas` must be between 1 and `nodes`"),
             (
                 !(KEY_BYTES..=self.record_bytes_max).contains(&self.record_bytes_min),

@@ -256,7 +256,7 @@ mod tests {
                 let replicas = f64::from(block.case.replicas);
                 let held =
                     block.case.disk_bytes_max().map(|bytes| bytes as f64).or(payload.map(|bytes| bytes * replicas));
-                let is_small = row.system == "null" || block.case.kind == Kind::Transactions;
+                let is_small = row.ceiling() == Some(Ceiling::Generator) || block.case.kind == Kind::Transactions;
                 assert!(is_small || held.unwrap() <= estimated, "{profile}: {row:?}");
             }
         }

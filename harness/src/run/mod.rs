@@ -30,7 +30,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use walrus_drivers::{Deployment, Durability, Guarantees, Server, Setup, System, Tools, registry, slow_fsync};
+use walrus_drivers::{Client, Deployment, Durability, Guarantees, Server, Setup, System, Tools, registry, slow_fsync};
 
 use self::backlog::Backlog;
 use self::warm_servers::WarmServers;
@@ -171,6 +171,10 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
         .ok_or_else(|| RunError::System(unknown(&task.row.system)))?;
     outcome.summary.client = system.client(&task.row.words());
     outcome.summary.ceiling = system.ceiling();
+    if task.case.needs_kafka_protocol() && matches!(outcome.summary.client, Client::Own | Client::Embedded) {
+        let problem = format!("{} would ignore parameters of this case that need Kafka's protocol", task.row.system);
+        return Err(RunError::System(format!("{problem}; remove the row from this block of the profile")));
+    }
 
     let setup = setup::setup(env, task)?;
     let guarantees = system.guarantees(&setup)?;
