@@ -35,9 +35,16 @@ fn no_node_reads_its_open_segments_after_all_have_stopped_cleanly() {
         assert_eq!(cluster.reported_loss(topic), None);
     }
     cluster.wait_fully_replicated(1);
+
+    // A node that was behind at the stop, or late at the start, is left out of a seal. It then copies that segment, which
+    // another node has to read.
+    let segment_bytes = RECORDS / 3 * RECORD.len() as u64;
+    let copies = |id| cluster.node(id).log().matches("added a local replica").count() as u64;
     for id in cluster.ids() {
+        let copies_by_others: u64 = cluster.ids().into_iter().filter(|other| *other != id).map(copies).sum();
         // The Raft log alone has 8 MiB.
         let bytes = read_bytes(cluster.node(id).pid());
-        assert!(bytes < RECORDS * RECORD.len() as u64 / 2, "node {id} has read {bytes} bytes");
+        let bytes_max = 3 * segment_bytes / 2 + copies_by_others * segment_bytes;
+        assert!(bytes < bytes_max, "node {id} has read {bytes} bytes");
     }
 }
