@@ -57,7 +57,9 @@ fn a_corrupt_batch_becomes_a_gap_in_a_sealed_segment_and_in_an_open_one() {
         client.send("FETCH t 0 100");
         let (next, records) = parse_fetched(&client.receive());
         assert_eq!((next, records.len()), (4, 4));
-        assert!(client.call("FETCH t 4 100").starts_with("ERR Corrupt "));
+        // A broker that has restarted finds the batch by itself, and may already have recorded the gap.
+        let reply = client.call("FETCH t 4 100");
+        assert!(reply.starts_with("ERR Corrupt ") || restarts && reply.contains("the record number 5"), "{reply}");
         for n in [0, 1, 2, 3, 5, 6, 7, 8] {
             let reply =
                 eventually("the gap is recorded", || Some(client.call("GET t")).filter(|it| !it.starts_with("ERR")));
