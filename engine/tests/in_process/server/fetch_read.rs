@@ -1,6 +1,9 @@
 //! Tests of `walrus_server::kafka::fetch::read`.
 
+use std::time::Duration;
+
 use walrus_common::types::TopicSettings;
+use walrus_partitions::partition::AppendState;
 use walrus_partitions::read::{Isolation, Reader};
 use walrus_server::kafka::errors::Code;
 use walrus_server::kafka::fetch::ROLLOVER_TIMEOUT;
@@ -44,6 +47,30 @@ fn only_the_leader_serves_consumers_even_from_a_sealed_segment() {
             eventually("the leader serves it", || fetch(leader) == (Code::None, end, end));
         }
     }
+}
+
+/// On a slow disk, the error made librdkafka pause for longer than the rollover took.
+#[test]
+fn a_fetch_outwaits_a_slow_rollover_but_not_a_stuck_one() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = Running::start_cluster(&[dir.path()]).remove(0);
+    node.client().register("t", TopicSettings::default()).expect("is registered");
+    node.client().put("t", b"x").expect("is stored");
+    let partition = node.log().partitions().get("t").expect("exists");
+
+    let wanted = Position { offset: 1, max_bytes: 1, isolation: Isolation::ReadUncommitted };
+    for (afterwards, expected) in
+        [(AppendState::Open, Code::None), (AppendState::RollingOver, Code::NotLeaderOrFollower)]
+    {
+        partition.set_append_state(AppendState::RollingOver);
+        // The usual wait for a leader is already over.
+        let leader_wait = LeaderWait::new(Duration::ZERO, 2);
+        let reading = read(node.broker(), &partition, wanted, Some(1), leader_wait, false, Reader::KafkaConsumer);
+        let ending = async { partition.set_append_state(afterwards) };
+        let (found, ()) = node.runtime.block_on(async { tokio::join!(biased; reading, ending) });
+        assert_eq!(found.code, expected);
+    }
+    partition.set_append_state(AppendState::Open);
 }
 
 #[test]

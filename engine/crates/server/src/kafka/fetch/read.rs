@@ -18,10 +18,10 @@ use crate::kafka::leader_wait::LeaderWait;
 use crate::kafka::messages::records::{AbortedTransaction, FetchPartition, LeaderIdAndEpoch};
 use crate::stored_reply::Source;
 
-/// How long a follower waits to catch up with a consumer's offset, in addition to the wait for a rollover. Sending the
-/// consumer back to the leader would be no faster, because librdkafka pauses the partition for half a second when it
-/// switches to the leader, and again when it switches back.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(800);
+/// How much longer than for a leader a fetch waits for a slow rollover, or for a follower to catch up with its offset.
+/// An error would be no faster, because librdkafka then pauses the partition for half a second, however soon it is
+/// readable. The wait is bounded, because it delays the other partitions of the request.
+const EXTRA_WAIT: Duration = Duration::from_millis(800);
 
 /// What a client wants from a partition.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -199,9 +199,12 @@ pub(super) async fn read_here(
             && broker.context.lease.is_valid()
             && !leader_wait.is_over(&broker.log, partition)
     };
-    let catch_up_deadline = leader_wait.deadline + CATCH_UP_TIMEOUT;
-    let may_catch_up =
-        || broker.log.is_follower(partition) && broker.context.lease.is_valid() && Instant::now() < catch_up_deadline;
+    let extra_deadline = leader_wait.deadline + EXTRA_WAIT;
+    let may_wait_extra = || broker.context.lease.is_valid() && Instant::now() < extra_deadline;
+    // The rollover may have begun or ended during the read.
+    let is_rollover = |before_read: Route| {
+        (before_read == Route::Wait || partition.route() == Route::Wait) && !broker.log.is_recovering(partition)
+    };
 
     loop {
         let observed = partition.route_and_last();
@@ -210,12 +213,16 @@ pub(super) async fn read_here(
             Ok(result) => return PartitionData::read(Arc::clone(partition), request, result),
             Err(ReadError::NotHere(_))
                 if let Some(version) = version
-                    && may_catch_up() =>
+                    && broker.log.is_follower(partition)
+                    && may_wait_extra() =>
             {
-                let _ = timeout_at(catch_up_deadline, version.outdated()).await;
+                let _ = timeout_at(extra_deadline, version.outdated()).await;
             }
             Err(ReadError::NotHere(_)) if may_wait() => {
                 let _ = timeout_at(leader_wait.deadline, partition.changed_since(observed)).await;
+            }
+            Err(ReadError::NotHere(_)) if is_rollover(observed.0) && may_wait_extra() => {
+                let _ = timeout_at(extra_deadline, partition.changed_since(observed)).await;
             }
             Err(error) => return PartitionData::error(code_of(BrokerError::from(error).kind)),
         }
