@@ -15,12 +15,17 @@ SYSTEMS ?=
 PROFILE ?= quick
 BENCH_DIR ?=
 OUT ?=
+# Built-in workloads or files, and parameters that replace theirs: WORKLOAD=orders.toml SET="partitions=8 codec=lz4,zstd"
+# DRY_RUN=1 only checks them, and prints the plan.
 WORKLOAD ?=
+SET :=
+DRY_RUN :=
 # More rounds give narrower intervals: ROUNDS=20. CONTROL=kafka compares a system with itself. VERBOSE=1 prints every run.
 ROUNDS :=
 CONTROL :=
 VERBOSE :=
-RUN_OPTIONS = $(if $(WORKLOAD),--workload $(WORKLOAD)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(filter-out 0,$(VERBOSE)),--verbose) \
+RUN_OPTIONS = $(if $(WORKLOAD),--workload '$(WORKLOAD)') $(foreach setting,$(SET),--set '$(setting)') \
+  $(if $(filter-out 0,$(DRY_RUN)),--dry-run) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(filter-out 0,$(VERBOSE)),--verbose) \
   $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT))
 # Measure running Kafka-compatible clusters instead: make bench-all BOOTSTRAP=a:9092,b:9092 REPLICAS=3
 # Compare two, with optional names: make bench-all BOOTSTRAP="old=a:9092,b:9092 new=c:9092,d:9092"
@@ -101,13 +106,16 @@ comma := ,
 BUILT := $(if $(BOOTSTRAP),walrus-kafka,$(SYSTEMS))
 chosen = $(if $(BUILT),$(findstring $(comma)$(1),$(comma)$(BUILT)),yes)
 speaks_kafka = $(shell grep -ls '^protocol = "kafka"' $(patsubst %,drivers/systems/%/system.toml,$(subst $(comma), ,$(SYSTEMS))))
-# The libraries for TLS and for S3 take minutes to compile, so only a run of the workload that needs them gets them.
+# The libraries for TLS and for S3 take minutes to compile, so a run gets them only if its parameters ask for them.
 # TLS=1 or TIERED=1 adds them to any other.
-wanted = $(if $(WORKLOAD),$(findstring $(1),$(WORKLOAD)),$(shell grep -ls $(1) harness/profiles/$(PROFILE).toml $(PROFILE)))
-runs = $(if $(BOOTSTRAP),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(call wanted,$(1))))
-TLS := $(call runs,typical-tls)
-TIERED := $(call runs,typical-tiered)
-UPSTREAM := $(if $(BUILT),$(call chosen,upstream),$(shell grep -ls upstream harness/profiles/$(PROFILE).toml $(PROFILE)))
+PROFILE_FILE = $(firstword $(wildcard $(PROFILE) harness/profiles/$(PROFILE).toml) /dev/null)
+WORKLOADS = $(or $(subst $(comma), ,$(WORKLOAD)),$(shell sed -n 's/^workload = "\(.*\)"/\1/p' $(PROFILE_FILE)))
+WORKLOAD_FILES = $(wildcard $(filter %.toml,$(WORKLOADS)) $(WORKLOADS:%=harness/workloads/%.toml))
+wanted = $(shell printf '%s\n' $(SET:%='%') | grep -Ehs '^ *$(1) *=[^\#]*true' - $(PROFILE_FILE) $(WORKLOAD_FILES))
+runs = $(if $(BOOTSTRAP),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(if $(call wanted,$(1)),1)))
+TLS := $(call runs,tls)
+TIERED := $(call runs,tiered)
+UPSTREAM := $(if $(BUILT),$(call chosen,upstream),$(shell grep -ls '"upstream' $(PROFILE_FILE) $(WORKLOAD_FILES)))
 FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb) $(if $(TLS),tls) $(if $(UPSTREAM),upstream))
 
 PACKAGED := $(TARGET)/$(HOST)/packaged

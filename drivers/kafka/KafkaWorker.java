@@ -178,6 +178,7 @@ public final class KafkaWorker {
         /** Brokers, with ids from 1. */
         final int nodes;
         final int replicas;
+        final Map<String, String> topicConfig;
         final long windowBytes;
         final boolean oneInFlight;
         final int bytesMin;
@@ -201,6 +202,8 @@ public final class KafkaWorker {
             producers = setup.required("producers").asInt();
             nodes = setup.path("nodes").asInt(1);
             replicas = setup.required("replicas").asInt();
+            boolean isSynced = setup.required("durability").asText().equals("synced");
+            topicConfig = isSynced ? Map.of("flush.messages", "1") : Map.of();
             oneInFlight = setup.required("one_in_flight").asBoolean();
             windowBytes = oneInFlight ? 0 : setup.required("in_flight_bytes").asLong();
             bytesMin = job.required("record_bytes").required("min").asInt();
@@ -221,6 +224,7 @@ public final class KafkaWorker {
             producers = other.producers;
             nodes = other.nodes;
             replicas = other.replicas;
+            topicConfig = other.topicConfig;
             oneInFlight = false;
             windowBytes = 1 << 20;
             bytesMin = 64;
@@ -287,7 +291,7 @@ public final class KafkaWorker {
         void createTopics(List<String> names) throws Exception {
             try (Admin admin = Admin.create(clientConfig())) {
                 List<NewTopic> topics = new ArrayList<>();
-                names.forEach(name -> topics.add(newTopic(name, topics.size())));
+                names.forEach(name -> topics.add(newTopic(name, topics.size()).configs(topicConfig)));
                 for (var result : admin.createTopics(topics).values().values()) {
                     try {
                         result.get();

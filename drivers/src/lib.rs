@@ -41,7 +41,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::setup::{Assignor, Codec, KEY_BYTES, Polls, Queue, Setup, Usage};
+pub use self::setup::{Assignor, Codec, DEFAULT_SEGMENT_BYTES, KEY_BYTES, KeySkew, Polls, Queue, Setup, Usage};
 
 /// The variant word with which the harness starts a server that it suspends between runs. The server must not mistake
 /// that for a failure.
@@ -204,8 +204,16 @@ pub trait System: Send + Sync {
     /// Checks that the system can run on this machine. The error names a remedy.
     fn check(&self, tools: &Tools) -> Result<(), DriverError>;
     /// Returns true if the system has a setting with this durability.
-    fn offers(&self, _durability: Durability) -> bool {
-        true
+    fn offers(&self, durability: Durability) -> bool {
+        durability != Durability::Memory
+    }
+    /// Returns true if the driver applies a setup's retention and segment size without a Kafka client.
+    fn has_retention(&self) -> bool {
+        false
+    }
+    /// Fails if the system does not know one of the setup's settings. Starts no server.
+    fn check_settings(&self, _setup: &Setup) -> Result<(), DriverError> {
+        Ok(())
     }
     /// Starts the server and waits until it is ready. `None` for embedded systems.
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError>;

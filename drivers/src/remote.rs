@@ -57,6 +57,10 @@ impl System for RemoteCluster {
         Protocol::Kafka.check()
     }
 
+    fn check_settings(&self, setup: &Setup) -> Result<(), DriverError> {
+        self.guarantees(setup).map(drop)
+    }
+
     fn start(&self, _setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         Ok(None)
     }

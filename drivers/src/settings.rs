@@ -60,6 +60,6 @@ impl<'a> Settings<'a> {
 fn invalid(name: &str, why: &str) -> DriverError {
     DriverError::Unavailable {
         cause: format!("setting `{name}`: {why}"),
-        remedy: "fix the system's settings in drivers/systems".into(),
+        remedy: "correct it in the workload, or in drivers/systems".into(),
     }
 }

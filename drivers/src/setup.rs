@@ -36,6 +36,8 @@ pub struct Setup {
     pub partitions: u32,
     /// Whether the first [`KEY_BYTES`] of each record are sent as its key. Needs librdkafka.
     pub has_keys: bool,
+    /// How unevenly the keys load the partitions, or `None` for equal shares.
+    pub key_skew: Option<KeySkew>,
     /// How producers compress their batches. Needs librdkafka.
     pub codec: Option<Codec>,
     /// How consumer groups divide the partitions, or `None` for the client's default.
@@ -70,6 +72,14 @@ pub enum Usage {
     OffsetCommits,
     /// The workers of a share group drain the only topic.
     Queue(Queue),
+}
+
+/// A set of keys whose popularity follows Zipf's law.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct KeySkew {
+    pub keys: u32,
+    /// With 0, all keys are equally popular.
+    pub exponent: f64,
 }
 
 /// The load on a share group.
@@ -127,6 +137,9 @@ pub enum Assignor {
 /// read. The record's checksum therefore covers both.
 pub const KEY_BYTES: usize = 16;
 
+/// The size at which both brokers roll a segment over by default.
+pub const DEFAULT_SEGMENT_BYTES: u64 = 1 << 30;
+
 impl Default for Setup {
     /// Returns a setup for one producer and one node, without topics or settings.
     fn default() -> Setup {
@@ -145,6 +158,7 @@ impl Default for Setup {
             replicas: 1,
             partitions: 1,
             has_keys: false,
+            key_skew: None,
             codec: None,
             assignor: None,
             retention_bytes: None,
@@ -164,8 +178,7 @@ impl Setup {
         self.has_bucket.then(|| self.data_dir.join("bucket"))
     }
 
-    /// Returns true if topics have several partitions, which needs librdkafka. Every producer then writes to all of
-    /// them in turn.
+    /// Returns true if topics have several partitions, which needs librdkafka.
     pub fn is_partitioned(&self) -> bool {
         self.partitions > 1
     }

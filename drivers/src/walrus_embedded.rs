@@ -32,6 +32,10 @@ impl System for WalrusEmbedded {
         Ok(())
     }
 
+    fn has_retention(&self) -> bool {
+        true
+    }
+
     fn start(&self, _setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         Ok(None)
     }
@@ -64,7 +68,8 @@ impl LogSession {
                 Durability::Synced => walrus_embedded::Durability::Synced,
             },
             segment_records: settings.number("segment_entries", defaults.segment_records)?,
-            segment_bytes: settings.number("segment_bytes", defaults.segment_bytes)?,
+            segment_bytes: setup.segment_bytes.unwrap_or(settings.number("segment_bytes", defaults.segment_bytes)?),
+            retention_bytes: setup.retention_bytes,
             write_buffer_bytes: settings.size("pool_bytes", defaults.write_buffer_bytes)?,
             flush_interval: Duration::from_millis(flush_interval_ms),
             io_uring: !settings.flag("disable_io_uring", false)?,
@@ -102,6 +107,10 @@ impl Session for LogSession {
         let topic = self.topic(&self.names[topic])?;
         let offset = if at_end { topic.end_offset() } else { topic.start_offset() };
         Ok(Box::new(LogConsumer { topic, offset, fetch_bytes: self.fetch_bytes }))
+    }
+
+    fn start_offset(&self, topic: usize) -> Result<u64, DriverError> {
+        Ok(self.topic(&self.names[topic])?.start_offset())
     }
 
     fn reported_loss(&self) -> Result<Option<String>, DriverError> {

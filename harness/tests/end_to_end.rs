@@ -30,10 +30,10 @@ fn scratch() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-fn column<'a>(summary: &'a str, name: &str) -> Vec<&'a str> {
-    let mut lines = summary.lines();
-    let index = lines.next().unwrap().split(',').position(|column| column == name).unwrap();
-    lines.map(|line| line.split(',').nth(index).unwrap()).collect()
+fn column(summary: &str, name: &str) -> Vec<String> {
+    let mut rows = csv::Reader::from_reader(summary.as_bytes());
+    let index = rows.headers().unwrap().iter().position(|column| column == name).unwrap();
+    rows.records().map(|row| row.unwrap()[index].to_owned()).collect()
 }
 
 fn read(path: &Path) -> String {
@@ -47,7 +47,7 @@ fn null_and_raw_leave_csv_files_and_nothing_else() {
     let results = dir.path().join("results/one");
     let summary = read(&results.join("summary.csv"));
     assert_eq!(column(&summary, "system"), ["raw", "null", "raw"]);
-    assert!(column(&summary, "error").iter().all(|error| error.is_empty()), "{summary}");
+    assert!(column(&summary, "error").iter().all(String::is_empty), "{summary}");
     let acked: Vec<u64> = column(&summary, "records_acked").iter().map(|n| n.parse().unwrap()).collect();
     assert!(acked.iter().all(|&records| records > 80_000), "{acked:?}");
     assert!(column(&summary, "ceiling_pct").iter().filter(|pct| !pct.is_empty()).count() == 2);
@@ -91,7 +91,7 @@ fn resuming_a_run_repeats_nothing() {
 #[test]
 fn ctrl_c_leaves_what_was_measured_and_no_children() {
     let dir = scratch();
-    let mut child = harness(dir.path(), "writes-burst,writes-synced", &["--seconds", "6"]).spawn().unwrap();
+    let mut child = harness(dir.path(), "writes-burst,writes-synced", &["--set", "round_s=6"]).spawn().unwrap();
     let summary = dir.path().join("results/one/summary.csv");
     let page = dir.path().join("results/latest/index.html");
     // The page is written after the first block.
@@ -111,7 +111,7 @@ fn ctrl_c_leaves_what_was_measured_and_no_children() {
 #[test]
 fn sigkill_to_the_harness_also_kills_its_children() {
     let dir = scratch();
-    let mut child = harness(dir.path(), "writes-synced", &["--seconds", "6"]).spawn().unwrap();
+    let mut child = harness(dir.path(), "writes-synced", &["--set", "round_s=6"]).spawn().unwrap();
     wait_for(&mut child, |pid| !children(pid).is_empty());
     let before = children(child.id());
     child.kill().unwrap();
@@ -166,7 +166,12 @@ fn cluster_rows_are_verified_and_record_nodes_and_replicas() {
 #[test]
 fn retention_deletes_records_and_the_rest_is_verified() {
     walrus();
-    for (system, workload) in [("walrus", "sustained"), ("walrus-kafka", "typical")] {
+    for (system, workload) in [
+        ("walrus", "sustained"),
+        ("walrus-embedded", "sustained"),
+        ("rocksdb", "sustained"),
+        ("walrus-kafka", "typical"),
+    ] {
         let dir = scratch();
         let succeeded = harness_of(system, dir.path(), workload, &[]).status().unwrap().success();
         let summary = read(&dir.path().join("results/one/summary.csv"));
@@ -266,7 +271,7 @@ fn a_baseline_runs_beside_this_build_and_one_pair_is_inconclusive() {
     let systems = column(&summary, "system");
     let count = |name: &str| systems.iter().filter(|system| **system == name).count();
     assert_eq!((count("walrus"), count("walrus-baseline")), (2, 2), "{summary}");
-    assert!(column(&summary, "error").iter().all(|error| error.is_empty()), "{summary}");
+    assert!(column(&summary, "error").iter().all(String::is_empty), "{summary}");
     // Each of the baseline's two rows was killed and restarted.
     assert_eq!(read(&log).matches("--data-dir").count(), 4);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -278,11 +283,11 @@ fn a_baseline_runs_beside_this_build_and_one_pair_is_inconclusive() {
 fn a_system_is_compared_with_itself_in_verified_rounds_and_the_terminal_shows_no_flags() {
     walrus();
     let dir = scratch();
-    let profile = include_str!("../profiles/quick.toml").replace("1073741824", "33554432").replace("4294967296", "0");
+    let profile = include_str!("../profiles/quick.toml").replace("536870912", "33554432").replace("4294967296", "0");
     std::fs::write(dir.path().join("small.toml"), profile).unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_harness"))
         .args(["run", "--profile", "small.toml", "--control", "walrus-kafka", "--workload", "writes-burst"])
-        .args(["--rounds", "6", "--out", "one", "--bench-dir"])
+        .args(["--set", "rows=walrus-kafka/light-tuned", "--rounds", "6", "--out", "one", "--bench-dir"])
         .arg(dir.path())
         .current_dir(dir.path())
         .output()

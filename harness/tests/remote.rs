@@ -80,9 +80,9 @@ fn clusters_in_another_namespace_are_verified_and_left_as_they_were() {
         let output = harness(bootstrap, more).output().unwrap();
         output.status.code() == Some(2) && String::from_utf8_lossy(&output.stderr).contains(text)
     };
-    wait_for(|| rejects(&format!("{SMALL} {BIG}"), "--replicas 2 --plan", "cluster-a has 1;"));
-    wait_for(|| rejects(BIG, "--replicas 4 --plan", "cluster-a has 3;"));
-    wait_for(|| rejects("10.0.0.2:9095", "--plan", "advertises 127.0.0.1:9095, which is unreachable"));
+    wait_for(|| rejects(&format!("{SMALL} {BIG}"), "--replicas 2 --dry-run", "cluster-a has 1;"));
+    wait_for(|| rejects(BIG, "--replicas 4 --dry-run", "cluster-a has 3;"));
+    wait_for(|| rejects("10.0.0.2:9095", "--dry-run", "advertises 127.0.0.1:9095, which is unreachable"));
     assert!(rejects(&format!("{BIG},10.0.0.2:1"), "", "10.0.0.2:1 is unreachable"));
     assert!(rejects(&format!("{BIG},{SMALL}"), "", "different clusters"));
     let _silent = std::net::TcpListener::bind("10.0.0.1:80").unwrap();
@@ -101,7 +101,7 @@ fn clusters_in_another_namespace_are_verified_and_left_as_they_were() {
     }
     assert!(std::fs::read_to_string(dir.path().join("results/one/env.json")).unwrap().contains("cannot kill a remote"));
 
-    let interrupted = harness(BIG, "--workload typical --seconds 60 --replicas 2").spawn().unwrap();
+    let interrupted = harness(BIG, "--workload typical --set round_s=60 --replicas 2").spawn().unwrap();
     let mut interrupted = Processes(vec![interrupted]);
     let mut own_topic = || {
         let topics = client.topics().unwrap();

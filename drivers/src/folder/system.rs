@@ -98,7 +98,7 @@ impl System for FolderSystem {
     }
 
     fn offers(&self, durability: Durability) -> bool {
-        durability != Durability::Synced || self.has_synced
+        durability == Durability::PageCache || durability == Durability::Synced && self.has_synced
     }
 
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {

@@ -2,7 +2,7 @@
 
 use super::{KafkaSession, libs, start_broker};
 use crate::process::io_error;
-use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup, System, Tools, Usage};
+use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup, System, Tools};
 
 /// Embedded so that the binary runs without a checkout.
 const WORKER_SOURCE: &str = include_str!("../../kafka/KafkaWorker.java");
@@ -46,19 +46,10 @@ impl System for KafkaJava {
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
-        Ok(Box::new(KafkaSession::open(setup)?))
+        Ok(Box::new(KafkaSession::open(setup)?.with_flushes(setup.durability)))
     }
 
     fn worker_command(&self, setup: &Setup) -> Result<Option<Vec<String>>, DriverError> {
-        let is_plain = setup.usage == Usage::Plain && setup.partitions == 1 && !setup.has_keys && setup.codec.is_none();
-        if !is_plain || setup.segment_bytes.is_some() {
-            return Err(DriverError::Unavailable {
-                cause: "the Java worker writes only plain records to topics with one partition and default segments"
-                    .into(),
-                remedy: "run this case on the system `kafka`".into(),
-            });
-        }
-
         let source = setup.data_dir.join("KafkaWorker.java");
         std::fs::create_dir_all(&setup.data_dir)
             .and_then(|()| std::fs::write(&source, WORKER_SOURCE))

@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::sync::OnceLock;
 
 use crate::process::io_error;
 use crate::{DriverError, Tools};
@@ -67,6 +68,30 @@ pub(super) fn tiered_class_path(tools: &Tools) -> Result<OsString, DriverError> 
     path.push(":");
     path.push(jar);
     Ok(path)
+}
+
+/// Fails if Kafka does not document one of these broker settings. The broker itself would ignore it.
+pub(super) fn check_broker_settings<'a>(
+    tools: &Tools,
+    names: impl Iterator<Item = &'a str>,
+) -> Result<(), DriverError> {
+    static REFERENCE: OnceLock<String> = OnceLock::new();
+    if REFERENCE.get().is_none() {
+        // This class prints the reference of all settings as HTML.
+        let output = run(Command::new(java()?).arg("-cp").arg(class_path(tools)?).arg("kafka.server.KafkaConfig"))?;
+        if !output.status.success() {
+            return Err(DriverError::System(format!("failed to list Kafka's settings: {}", last_lines(&output))));
+        }
+        REFERENCE.get_or_init(|| String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+
+    let is_known = |name: &str| REFERENCE.get().is_some_and(|html| html.contains(&format!("\"brokerconfigs_{name}\"")));
+    names.filter(|name| !is_known(name)).last().map_or(Ok(()), |name| {
+        Err(DriverError::Unavailable {
+            cause: format!("Kafka {KAFKA_VERSION} has no broker setting {name}"),
+            remedy: "see https://kafka.apache.org/documentation/#brokerconfigs".into(),
+        })
+    })
 }
 
 /// Returns a description such as `Apache Kafka 4.4.0 on Java 17.0.15`.

@@ -13,8 +13,8 @@
 //! ```
 //!
 //! An acknowledgement is a librdkafka delivery report, which follows the broker's response under the configured `acks`
-//! (default `all`). Kafka responds once the record is in the page cache. For synced durability the driver sets
-//! `log.flush.interval.messages=1`, so that it responds after the fsync.
+//! (default `all`). Kafka responds once the record is in the page cache. For synced durability the driver gives the
+//! topics `flush.messages=1`, so that it responds after the fsync. One warm broker can thus serve both durabilities.
 
 mod broker;
 mod consumer;
@@ -75,13 +75,20 @@ impl System for Kafka {
         libs::check(tools)
     }
 
+    fn check_settings(&self, setup: &Setup) -> Result<(), DriverError> {
+        let settings = settings::Settings::new(setup)?;
+        settings.check_clients()?;
+        settings.jvm_flags()?;
+        libs::check_broker_settings(&setup.tools, settings.broker_names())
+    }
+
     /// Starts a broker, unless `setup.endpoint` names a running one.
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         start_broker(setup)
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
-        Ok(Box::new(KafkaSession::open(setup)?))
+        Ok(Box::new(KafkaSession::open(setup)?.with_flushes(setup.durability)))
     }
 
     fn needs_warmup(&self) -> bool {

@@ -37,6 +37,11 @@ impl System for WalrusKafka {
         Walrus.check(tools)
     }
 
+    fn check_settings(&self, setup: &Setup) -> Result<(), DriverError> {
+        Settings::new(&of_client(setup))?.check_clients()?;
+        Walrus.check_settings(setup)
+    }
+
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         if setup.endpoint.is_some() {
             return Ok(None);

@@ -21,7 +21,10 @@ use super::producer::{Instance, KafkaProducer};
 use super::settings::Settings;
 use super::transactions::TransactionalProducer;
 use super::{ADMIN_TIMEOUT, kafka_error};
-use crate::{Assignor, Codec, Consumer, DriverError, GroupMember, Polls, Producer, QueueWorker, Session, Setup, Usage};
+use crate::{
+    Assignor, Codec, Consumer, DriverError, Durability, GroupMember, Polls, Producer, QueueWorker, Session, Setup,
+    Usage,
+};
 
 /// The topic settings that start compaction. Replaced segments are deleted at once, which shows when it has ended.
 const COMPACTED_TOPIC: [(&str, &str); 2] = [("cleanup.policy", "compact"), ("file.delete.delay.ms", "0")];
@@ -99,6 +102,14 @@ impl KafkaSession {
             replicas: setup.replicas.cast_signed(),
             instances: Mutex::new(vec![None; instances]),
         })
+    }
+
+    /// Makes Kafka fsync each batch of the session's topics, if the durability asks for that.
+    pub(super) fn with_flushes(mut self, durability: Durability) -> KafkaSession {
+        if durability == Durability::Synced {
+            self.topic_config.push(("flush.messages", "1".to_owned()));
+        }
+        self
     }
 
     /// Returns the topic and the partition with this index.
@@ -324,6 +335,11 @@ impl Session for KafkaSession {
 
     fn join(&self, group: &str) -> Result<Box<dyn GroupMember + '_>, DriverError> {
         let mut config = self.config(&GROUP_MEMBER);
+        config.extend(self.settings.with_prefix("member.").map(|(name, value)| (name.into(), value.into())));
+        if config.get("group.protocol") == Some("consumer") {
+            // The broker decides these in KIP-848, and librdkafka refuses them.
+            config.remove("heartbeat.interval.ms").remove("session.timeout.ms");
+        }
         config.set("group.id", group);
         if let Some(assignor) = self.assignor {
             let name = match assignor {

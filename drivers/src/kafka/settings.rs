@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `broker.*` | line of `server.properties` | Kafka's |
 //! | `producer.*`, `consumer.*`, `client.*` | librdkafka's own name, `client.*` for both (`kafka-java`: `producer.*` by the Java client's names) | the client's |
+//! | `member.*` | the same for the members of a consumer group, which do not use `consumer.*` | the client's |
 //! | `heap_mb` | heap of the broker, fixed (`-Xms` = `-Xmx`) | 1024, Kafka's default |
 //! | `g1_region_mb` | size of the heap's regions: a power of two up to 32 | the JVM's choice: 1 with such heaps |
 //! | `jvm` | JVM flags that replace Kafka's defaults | see [`SHIPPED_JVM_FLAGS`] |
@@ -26,7 +27,7 @@ use rdkafka::config::RDKafkaLogLevel;
 
 use super::tls::Tls;
 use super::{kafka_error, light};
-use crate::{Client, Codec, DriverError, Durability, Guarantees, Setup};
+use crate::{Client, Codec, DriverError, Guarantees, Setup};
 
 /// Size limit for broker and clients. Records of 1 MiB exceed Kafka's default of 1,048,588 bytes per batch.
 const MESSAGE_BYTES_MAX: u32 = 16 * 1024 * 1024;
@@ -48,7 +49,6 @@ const OWN_KEYS: [&str; 5] = ["heap_mb", "g1_region_mb", "instances", "client_hea
 pub(super) struct Settings {
     values: BTreeMap<String, String>,
     jvm: Vec<String>,
-    durability: Durability,
     replicas: u32,
     codec: Option<Codec>,
     idempotent: bool,
@@ -68,7 +68,7 @@ impl Settings {
             jvm = flags.try_into().map_err(|_| bad_setting("jvm", "a list of strings"))?;
         }
         flatten("", &table, &mut values);
-        let prefixes = ["broker.", "producer.", "consumer.", "client."];
+        let prefixes = ["broker.", "producer.", "consumer.", "member.", "client."];
         for key in values.keys() {
             if !OWN_KEYS.contains(&key.as_str()) && !prefixes.iter().any(|p| key.starts_with(p)) {
                 let known = format!("one of jvm, {}, {}*", OWN_KEYS.join(", "), prefixes.join("*, "));
@@ -79,7 +79,6 @@ impl Settings {
         Ok(Settings {
             values,
             jvm,
-            durability: setup.durability,
             replicas: setup.replicas,
             codec: setup.codec,
             idempotent: has_word("idempotent"),
@@ -97,6 +96,17 @@ impl Settings {
         let region_mb = self.number("g1_region_mb", 0)?;
         flags.extend((region_mb > 0).then(|| format!("-XX:G1HeapRegionSize={region_mb}m")));
         Ok(flags)
+    }
+
+    /// Returns the names of the settings for `server.properties`.
+    pub(super) fn broker_names(&self) -> impl Iterator<Item = &str> {
+        self.with_prefix("broker.").map(|(name, _)| name)
+    }
+
+    /// Fails if librdkafka rejects a setting of the producers or the consumers.
+    pub(super) fn check_clients(&self) -> Result<(), DriverError> {
+        let check = |config: ClientConfig| config.create_native_config().map(drop);
+        check(self.producer("")).and(check(self.consumer(""))).map_err(|error| kafka_error("librdkafka", &error))
     }
 
     /// Returns the heap size of the Java client, in MiB.
@@ -135,9 +145,6 @@ impl Settings {
             lines.insert("min.insync.replicas".into(), "2".into());
         }
         lines.extend(self.with_prefix("broker.").map(|(k, v)| (k.into(), v.into())));
-        if self.durability == Durability::Synced {
-            lines.insert("log.flush.interval.messages".into(), "1".into());
-        }
         lines.extend(fixed.iter().map(|(k, v)| ((*k).to_string(), v.clone())));
         lines.iter().map(|(key, value)| format!("{key}={value}\n")).collect()
     }
@@ -236,7 +243,7 @@ impl Settings {
         config
     }
 
-    fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    pub(super) fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.values.iter().filter_map(move |(k, v)| Some((k.strip_prefix(prefix)?, v.as_str())))
     }
 
@@ -269,32 +276,23 @@ mod tests {
     use super::*;
     use crate::kafka::session::tests::setup;
 
-    fn settings(text: &str, durability: Durability) -> Result<Settings, DriverError> {
+    fn settings(text: &str) -> Result<Settings, DriverError> {
         let mut setup = setup(std::path::Path::new("/nowhere"));
         setup.settings = text.parse().unwrap();
-        setup.durability = durability;
         Settings::new(&setup)
     }
 
     #[test]
     fn dotted_and_quoted_keys_are_the_same() {
         let text = "broker.num.io.threads = 4\n\"broker.num.network.threads\" = 2";
-        let properties = settings(text, Durability::PageCache).unwrap().server_properties(&[]);
+        let properties = settings(text).unwrap().server_properties(&[]);
         assert!(properties.contains("num.io.threads=4\n"), "{properties}");
         assert!(properties.contains("num.network.threads=2\n"), "{properties}");
-        assert!(!properties.contains("log.flush.interval.messages"));
-    }
-
-    #[test]
-    fn synced_durability_overrides_the_flush_interval() {
-        let text = "broker.log.flush.interval.messages = 1000";
-        let properties = settings(text, Durability::Synced).unwrap().server_properties(&[]);
-        assert!(properties.contains("log.flush.interval.messages=1\n"), "{properties}");
     }
 
     #[test]
     fn heap_and_region_size_come_from_the_settings() {
-        let flags = |text| settings(text, Durability::PageCache).unwrap().jvm_flags().unwrap();
+        let flags = |text| settings(text).unwrap().jvm_flags().unwrap();
         let ours = flags("heap_mb = 2048\ng1_region_mb = 16");
         assert!(ours.contains(&"-Xmx2048m".into()) && ours.contains(&"-XX:G1HeapRegionSize=16m".into()), "{ours:?}");
         assert!(!flags("").iter().any(|flag| flag.contains("RegionSize")), "the JVM chooses by default");
@@ -302,14 +300,14 @@ mod tests {
 
     #[test]
     fn a_mistyped_key_is_rejected() {
-        let error = settings("heap = 3", Durability::PageCache).unwrap_err().to_string();
+        let error = settings("heap = 3").unwrap_err().to_string();
         assert!(error.contains("`heap`"), "{error}");
-        assert!(settings("heap_mb = \"much\"", Durability::PageCache).unwrap().jvm_flags().is_err());
+        assert!(settings("heap_mb = \"much\"").unwrap().jvm_flags().is_err());
     }
 
     #[test]
     fn consumers_check_crcs_even_if_the_settings_disable_it() {
-        let config = settings("consumer.check.crcs = false", Durability::PageCache).unwrap();
+        let config = settings("consumer.check.crcs = false").unwrap();
         assert_eq!(config.consumer("127.0.0.1:1").get("check.crcs"), Some("true"));
     }
 }

@@ -98,6 +98,10 @@ impl System for Raw {
         Ok(())
     }
 
+    fn has_retention(&self) -> bool {
+        true
+    }
+
     fn start(&self, _setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         Ok(None)
     }

@@ -6,12 +6,15 @@
 //!
 //! Durability: `memory` buffers the write-ahead log in the process (`manual_wal_flush`), `page-cache` writes it without
 //! an fsync, and `synced` fsyncs it before each acknowledgement (`sync`).
+//!
+//! Retention: each topic is then a column family with FIFO compaction, which RocksDB offers for event logs. It deletes
+//! the oldest file and never rewrites one. A memtable has the size of a segment.
 
 mod keys;
 mod session;
 mod version;
 
-use crate::{Deployment, DriverError, Server, Session, Setup, System, Tools};
+use crate::{Deployment, DriverError, Durability, Server, Session, Setup, System, Tools};
 
 /// Settings that are not RocksDB options:
 ///
@@ -44,6 +47,18 @@ impl System for RocksDb {
 
     fn check(&self, _tools: &Tools) -> Result<(), DriverError> {
         Ok(())
+    }
+
+    fn offers(&self, _durability: Durability) -> bool {
+        true
+    }
+
+    fn has_retention(&self) -> bool {
+        true
+    }
+
+    fn check_settings(&self, setup: &Setup) -> Result<(), DriverError> {
+        session::options(setup).map(drop)
     }
 
     fn start(&self, _setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {

@@ -5,7 +5,10 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rocksdb::{DB, DBRawIterator, Options, ReadOptions, WaitForCompactOptions, WriteBatch, WriteOptions};
+use rocksdb::{
+    ColumnFamily, DB, DBCompactionStyle, DBRawIterator, DEFAULT_COLUMN_FAMILY_NAME, FifoCompactOptions, Options,
+    ReadOptions, WaitForCompactOptions, WriteBatch, WriteOptions,
+};
 
 use super::OWN_SETTINGS;
 use super::keys::{KeyForm, KeySpace};
@@ -14,9 +17,16 @@ use crate::sequence_ranges::SequenceRanges;
 use crate::settings::Settings;
 use crate::{Ack, Consumer, DriverError, Durability, Producer, Session, Setup};
 
+/// Memtables per topic with retention: one is written, one flushed, and one waits.
+const MEMTABLES_PER_TOPIC: u64 = 3;
+/// RocksDB's default size of a memtable.
+const MEMTABLE_BYTES: u64 = 64 << 20;
+
 pub(super) struct RocksSession {
     db: Arc<DB>,
     topics: Vec<String>,
+    /// Whether each topic has a column family of its own.
+    has_families: bool,
     producers: u32,
     key_form: KeyForm,
     sync: bool,
@@ -29,8 +39,17 @@ pub(super) struct RocksSession {
 impl RocksSession {
     pub(super) fn open(setup: &Setup) -> Result<RocksSession, DriverError> {
         let settings = Settings::any(setup);
-        let options = options(setup, settings)?;
-        let db = Arc::new(DB::open(&options, setup.data_dir.join("db")).map_err(failed)?);
+        let mut options = options(setup)?;
+        let wal_dir = setup.data_dir.join("wal");
+        std::fs::create_dir_all(&wal_dir)
+            .map_err(|source| io_error(&format!("creating {}", wal_dir.display()), source))?;
+        options.set_wal_dir(&wal_dir);
+
+        let has_families = setup.retention_bytes.is_some();
+        let own_families = setup.topics.iter().map(String::as_str).filter(|_| has_families);
+        let families = own_families.chain([DEFAULT_COLUMN_FAMILY_NAME]).map(|name| (name, options.clone()));
+        let db = Arc::new(DB::open_cf_with_opts(&options, setup.data_dir.join("db"), families).map_err(failed)?);
+
         let has = |word: &str| setup.variant.iter().any(|variant| variant == word);
         let batch_bytes = settings.size("batch_bytes", 256 << 10)?;
         let interval_ms = settings.number("wal_sync_interval_ms", 0)?;
@@ -39,6 +58,7 @@ impl RocksSession {
         Ok(RocksSession {
             db,
             topics: setup.topics.clone(),
+            has_families,
             producers: setup.producers,
             key_form: if settings.flag("text_keys", false)? { KeyForm::Text } else { KeyForm::Binary },
             sync: setup.durability == Durability::Synced,
@@ -48,31 +68,54 @@ impl RocksSession {
         })
     }
 
+    fn family(&self, topic: usize) -> &ColumnFamily {
+        let name = if self.has_families { &self.topics[topic] } else { DEFAULT_COLUMN_FAMILY_NAME };
+        self.db.cf_handle(name).expect("`open` has created all column families")
+    }
+
     fn key_space(&self, topic: usize, producer: u32) -> KeySpace {
         KeySpace::new(self.key_form, topic, &self.topics[topic], producer)
     }
 
     /// Returns the first unused sequence number of the key space.
-    fn end_of(&self, space: &mut KeySpace) -> Result<u64, DriverError> {
-        let mut entries = self.db.raw_iterator();
+    fn end_of(&self, topic: usize, space: &mut KeySpace) -> Result<u64, DriverError> {
+        let mut entries = self.db.raw_iterator_cf(self.family(topic));
         entries.seek_for_prev(space.key(999_999_999_999));
         entries.status().map_err(failed)?;
         Ok(entries.key().and_then(|key| space.sequence(key)).map_or(0, |last| last + 1))
     }
 }
 
-fn options(setup: &Setup, settings: Settings<'_>) -> Result<Options, DriverError> {
-    let wal_dir = setup.data_dir.join("wal");
-    std::fs::create_dir_all(&wal_dir).map_err(|source| io_error(&format!("creating {}", wal_dir.display()), source))?;
+pub(super) fn options(setup: &Setup) -> Result<Options, DriverError> {
+    let settings = Settings::any(setup);
     let mut options = Options::default();
     options.create_if_missing(true);
-    options.set_wal_dir(&wal_dir);
+    options.create_missing_column_families(true);
     let budget = settings.size("optimize_level_style_compaction", 0)?;
     if budget > 0 {
         options.optimize_level_style_compaction(budget);
     }
     options.set_manual_wal_flush(setup.durability == Durability::Memory);
-    options.get_options_from_string(options_text(&setup.settings)).map_err(failed)
+    let mut options = options.get_options_from_string(options_text(&setup.settings)).map_err(failed)?;
+
+    if let Some(bytes) = setup.segment_bytes {
+        options.set_write_buffer_size(bytes as usize);
+    }
+    if let Some(retention_bytes) = setup.retention_bytes {
+        let memtable_bytes = setup.segment_bytes.unwrap_or(settings.number("write_buffer_size", MEMTABLE_BYTES)?);
+        // RocksDB deletes files until the topic is below this size, and one file can hold all memtables. Without room
+        // for such a file, less than the retention would remain.
+        let mut fifo = FifoCompactOptions::default();
+        fifo.set_max_table_files_size(retention_bytes + MEMTABLES_PER_TOPIC * memtable_bytes);
+        options.set_compaction_style(DBCompactionStyle::Fifo);
+        options.set_fifo_compaction_options(&fifo);
+        options.set_max_write_buffer_number(MEMTABLES_PER_TOPIC as i32);
+        // Blob files only save the work of rewriting values.
+        options.set_enable_blob_files(false);
+        // A quiet topic keeps all write-ahead logs until this size forces its flush.
+        options.set_max_total_wal_size(MEMTABLES_PER_TOPIC * memtable_bytes * setup.topics.len() as u64);
+    }
+    Ok(options)
 }
 
 /// Renders the settings as a RocksDB options string: `name=value;…`.
@@ -113,10 +156,23 @@ impl Session for RocksSession {
         let mut positions = Vec::new();
         for producer in 0..self.producers {
             let mut space = self.key_space(topic, producer);
-            let next = if at_end { self.end_of(&mut space)? } else { 0 };
+            let next = if at_end { self.end_of(topic, &mut space)? } else { 0 };
             positions.push((space, next));
         }
-        Ok(Box::new(RocksConsumer::new(self, positions)))
+        Ok(Box::new(RocksConsumer { session: self, topic, positions, turn: 0, entries: None }))
+    }
+
+    /// Returns the number of deleted records, as the log start offset of a broker does.
+    fn start_offset(&self, topic: usize) -> Result<u64, DriverError> {
+        let mut entries = self.db.raw_iterator_cf(self.family(topic));
+        let mut deleted = 0;
+        for producer in 0..self.producers {
+            let mut space = self.key_space(topic, producer);
+            entries.seek(space.key(0));
+            entries.status().map_err(failed)?;
+            deleted += entries.key().and_then(|key| space.sequence(key)).unwrap_or(0);
+        }
+        Ok(deleted)
     }
 
     fn settle(&self) -> Result<(), DriverError> {
@@ -130,8 +186,8 @@ struct RocksProducer<'s> {
     session: &'s RocksSession,
     id: u32,
     write_options: WriteOptions,
-    /// Key space and next sequence of each topic that was written to.
-    spaces: Vec<Option<(KeySpace, u64)>>,
+    /// Column family, key space and next sequence of each topic that was written to.
+    spaces: Vec<Option<(&'s ColumnFamily, KeySpace, u64)>>,
     batch: WriteBatch,
     batch_bytes: usize,
     batched: SequenceRanges,
@@ -156,22 +212,22 @@ impl RocksProducer<'_> {
 impl Producer for RocksProducer<'_> {
     fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
         let session = self.session;
-        let (space, next) = match &mut self.spaces[topic] {
+        let (family, space, next) = match &mut self.spaces[topic] {
             Some(space) => space,
             empty => {
                 let mut space = session.key_space(topic, self.id);
-                let next = session.end_of(&mut space)?;
-                empty.insert((space, next))
+                let next = session.end_of(topic, &mut space)?;
+                empty.insert((session.family(topic), space, next))
             }
         };
         let key = space.key(*next);
         *next += 1;
         if session.batch_bytes == 0 {
-            session.db.put_opt(key, record, &self.write_options).map_err(failed)?;
+            session.db.put_cf_opt(family, key, record, &self.write_options).map_err(failed)?;
             self.written.push(sequence_number);
             return Ok(());
         }
-        self.batch.put(key, record);
+        self.batch.put_cf(family, key, record);
         self.batched.push(sequence_number);
         self.batch_bytes += key.len() + record.len();
         if self.batch_bytes >= session.batch_bytes { self.write_batch() } else { Ok(()) }
@@ -197,6 +253,7 @@ impl Producer for RocksProducer<'_> {
 
 struct RocksConsumer<'s> {
     session: &'s RocksSession,
+    topic: usize,
     /// Each producer's key space and the next sequence to read.
     positions: Vec<(KeySpace, u64)>,
     /// Index of the producer whose records are being read.
@@ -206,10 +263,6 @@ struct RocksConsumer<'s> {
 }
 
 impl<'s> RocksConsumer<'s> {
-    fn new(session: &'s RocksSession, positions: Vec<(KeySpace, u64)>) -> RocksConsumer<'s> {
-        RocksConsumer { session, positions, turn: 0, entries: None }
-    }
-
     /// Reads the next records of the current producer.
     fn read(&mut self, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError> {
         if let Some(entries) = self.entries.take() {
@@ -220,7 +273,7 @@ impl<'s> RocksConsumer<'s> {
         }
         let mut options = ReadOptions::default();
         options.set_readahead_size(self.session.fetch_bytes);
-        let mut entries = self.session.db.raw_iterator_opt(options);
+        let mut entries = self.session.db.raw_iterator_cf_opt(self.session.family(self.topic), options);
         let (space, next) = &mut self.positions[self.turn];
         entries.seek(space.key(*next));
         self.read_from(entries, sink)

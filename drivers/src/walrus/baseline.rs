@@ -61,6 +61,10 @@ impl System for Baseline {
         if said.starts_with("walrus ") { Ok(()) } else { Err(invalid("`--version` does not say `walrus`")) }
     }
 
+    fn has_retention(&self) -> bool {
+        true
+    }
+
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         let setup = Setup { tools: with_baseline_binary(&setup.tools), ..setup.clone() };
         driver(&setup.variant).start(&setup).map_err(|error| match error {

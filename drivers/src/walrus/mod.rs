@@ -59,6 +59,14 @@ impl System for Walrus {
         server::binary(tools).map(|_: &Path| ())
     }
 
+    fn has_retention(&self) -> bool {
+        true
+    }
+
+    fn check_settings(&self, setup: &Setup) -> Result<(), DriverError> {
+        server::check_flags(setup)
+    }
+
     fn start(&self, setup: &Setup) -> Result<Option<Box<dyn Server>>, DriverError> {
         server::start(setup).map(Some)
     }

@@ -1,6 +1,7 @@
 //! Starts the broker as a single node or as a cluster.
 
 use std::path::Path;
+use std::process::Command;
 
 use super::cluster::Cluster;
 use crate::process::{Launch, io_error};
@@ -58,6 +59,20 @@ pub(crate) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError>
     Ok(flags(setup)?.iter().fold(launch, Launch::arg))
 }
 
+/// Asks the broker whether it accepts the setup's flags.
+pub(super) fn check_flags(setup: &Setup) -> Result<(), DriverError> {
+    let output = Command::new(binary(&setup.tools)?).args(flags(setup)?).arg("--check-config").output();
+    let output = output.map_err(|source| io_error("running walrus --check-config", source))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let complaint = String::from_utf8_lossy(&output.stderr);
+    Err(DriverError::Unavailable {
+        cause: complaint.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned(),
+        remedy: "`walrus --help` lists the flags".into(),
+    })
+}
+
 /// Converts the `server` table to flags: `monitor_check_ms = 50` becomes `--monitor-check-ms=50`.
 fn flags(setup: &Setup) -> Result<Vec<String>, DriverError> {
     let Some(table) = setup.settings.get("server") else {
@@ -70,11 +85,9 @@ fn flags(setup: &Setup) -> Result<Vec<String>, DriverError> {
     let flag = |(name, value): (&String, &toml::Value)| {
         let name = name.replace('_', "-");
         match value {
-            toml::Value::Boolean(true) => Some(format!("--{name}")),
-            toml::Value::Boolean(false) => None,
-            toml::Value::String(text) => Some(format!("--{name}={text}")),
-            other => Some(format!("--{name}={other}")),
+            toml::Value::String(text) => format!("--{name}={text}"),
+            other => format!("--{name}={other}"),
         }
     };
-    Ok(table.iter().filter_map(flag).collect())
+    Ok(table.iter().map(flag).collect())
 }

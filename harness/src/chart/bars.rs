@@ -18,7 +18,8 @@ const THICKNESS: f64 = 0.62;
 const LENGTH_MIN: f64 = 0.005;
 
 pub(super) fn height(figure: &Figure) -> u32 {
-    figure.sections.iter().map(|section| HEADING + ROW * section.bars.len() as u32).sum::<u32>() + AXIS
+    let axis = if figure.sections.is_empty() { 0 } else { AXIS };
+    figure.sections.iter().map(|section| HEADING + ROW * section.bars.len() as u32).sum::<u32>() + axis
 }
 
 /// Draws the sections.

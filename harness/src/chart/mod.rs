@@ -1,4 +1,4 @@
-//! The data model of a chart, and its files. A chart is a list of bars with an optional plot below it.
+//! The data model of a chart, and its files. A chart is a list of bars, a plot, or both.
 //!
 //! ```text
 //! report/figures.rs ──▶ Figure ─┬─▶ report/html.rs   the page: bars as HTML, which wraps, and the plot from svg.rs
@@ -10,6 +10,7 @@
 
 mod bars;
 mod canvas;
+pub mod curve;
 pub mod growth;
 pub mod overview;
 mod palette;
@@ -41,7 +42,7 @@ pub const HEADLINES: &str = "headlines";
 pub struct Figure {
     pub title: String,
     pub subtitle: String,
-    /// Never empty. All bars share one scale.
+    /// All bars share one scale. The chart of a sweep has none.
     pub sections: Vec<Section>,
     /// Formats a value on the axis of the bars.
     pub tick: fn(f64) -> String,
@@ -73,6 +74,8 @@ pub enum Plot {
     Timeline { strips: Vec<Strip>, limit: Option<(String, f64)> },
     /// Latency in µs over the percentile.
     Percentiles(Vec<Series>),
+    /// A measure over a swept parameter.
+    Curves(curve::Curves),
 }
 
 /// A line in a plot.
@@ -109,10 +112,11 @@ impl Figure {
     }
 
     /// Returns the file name without its extension, which is derived from the title.
-    fn stem(&self) -> String {
+    pub fn stem(&self) -> String {
         let title = self.title.to_lowercase().replace(',', "");
         let words = title.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-        words.collect::<Vec<_>>().join("-")
+        // A file name has at most 255 bytes.
+        words.collect::<Vec<_>>().join("-").chars().take(200).collect()
     }
 }
 
@@ -146,7 +150,7 @@ pub fn write<'f>(
     let mut files: Vec<PathBuf> = Vec::new();
     let overviews = overviews.map(|(stem, overview)| (stem.to_owned(), svg::overview_image(&overview)));
     for (mut stem, svg) in figures.map(|figure| (figure.stem(), svg::image(figure))).chain(overviews) {
-        // A custom profile can have cases that differ in something that the title omits.
+        // Two workloads can have the same title.
         if files.contains(&dir.join(format!("{stem}.svg"))) {
             stem = format!("{stem}-{}", files.len());
         }

@@ -184,12 +184,8 @@ impl<'o> Layout<'o> {
         area.draw(&PathElement::new(bottom, Tone::RULE.rgb().mix(0.6)))?;
         let Some(ratio) = &row.ratio else { return Ok(()) };
         let tone = Tone::of_verdict(ratio.verdict);
-        let (answer, style) = match ratio.verdict {
-            None => (format!("{}, {}", ratio.factor_text(), ratio.interval_text()), plain(12, tone)),
-            Some(verdict @ Verdict::NoDifferenceFound) => (verdict.to_string(), plain(12, tone)),
-            Some(verdict) => (format!("{} {verdict}", ratio.factor_text()), bold(12, tone)),
-        };
-        write_at_right(&values, y, &answer, &style)?;
+        let style = if matches!(ratio.verdict, Some(Verdict::Better | Verdict::Worse)) { bold } else { plain };
+        write_at_right(&values, y, &ratio.answer(), &style(12, tone))?;
         self.mark(if self.is_stacked { &rest } else { area }, ratio)
     }
 

@@ -3,7 +3,7 @@
 use plotters::prelude::*;
 
 use super::canvas::{Area, Drawn, bold, mesh, plain, take, write_at_right};
-use super::{Plot, Series, Strip, Tone};
+use super::{Plot, Series, Strip, Tone, curve};
 use crate::results::units::{human, human_us, seconds, three_digits};
 
 /// Heights in pixels: of a strip's name and its chart, of the percentile chart, of the horizontal axis, and of a line
@@ -11,28 +11,29 @@ use crate::results::units::{human, human_us, seconds, three_digits};
 const STRIP_NAME: u32 = 32;
 const STRIP: u32 = 86;
 const CURVES: u32 = 210;
-const AXIS: u32 = 26;
-const LEGEND: u32 = 18;
+pub(super) const AXIS: u32 = 26;
+pub(super) const LEGEND: u32 = 18;
 /// Widths in pixels: of the vertical axis, of the part of the last label that extends past the horizontal axis, and of
 /// the space that each label on that axis needs.
-const LABELS: u32 = 50;
-const OVERHANG: u32 = 18;
-const LABEL_SPACING: u32 = 64;
+pub(super) const LABELS: u32 = 50;
+pub(super) const OVERHANG: u32 = 18;
+pub(super) const LABEL_SPACING: u32 = 64;
 /// A timeline is clipped at this multiple of the highest steady rate, because its peaks would flatten the rest.
 const PEAK_SHOWN: f64 = 2.0;
 /// The least width of a gap as a share of the timeline, so that a short one is still visible.
 const GAP_WIDTH_MIN: f64 = 0.004;
 
 /// The lengths of a line's dashes and of the spaces between them, in pixels.
-type Dashes = (u32, u32);
+pub(super) type Dashes = (u32, u32);
 const SOLID: Dashes = (u16::MAX as u32, 0);
-const DASHED: Dashes = (7, 5);
+pub(super) const DASHED: Dashes = (7, 5);
 const DOTTED: Dashes = (3, 4);
 
 pub(super) fn height(plot: &Plot) -> u32 {
     match plot {
         Plot::Timeline { strips, .. } => strips.len() as u32 * (STRIP_NAME + STRIP) + AXIS + LEGEND,
         Plot::Percentiles(series) => CURVES + AXIS + series.len() as u32 * LEGEND,
+        Plot::Curves(curves) => curve::height(curves),
     }
 }
 
@@ -40,6 +41,7 @@ pub(super) fn draw(area: &Area<'_>, plot: &Plot) -> Drawn {
     match plot {
         Plot::Timeline { strips, limit } => timeline(area, strips, limit.as_ref()),
         Plot::Percentiles(series) => percentiles(area, series),
+        Plot::Curves(curves) => curve::draw(area, curves),
     }
 }
 
@@ -134,9 +136,7 @@ fn percentiles(area: &Area<'_>, series: &[Series]) -> Drawn {
         .y_label_formatter(&|us| human_us(*us))
         .draw()?;
     for (place, line) in series.iter().enumerate() {
-        // Rows of one system share its colour, so their lines differ in their dashes.
-        let before = series[..place].iter().filter(|other| other.tone == line.tone).count();
-        let dashes = [SOLID, DASHED, DOTTED][before % 3];
+        let dashes = dashes(series[..place].iter(), line.tone);
         let style = line.tone.rgb().stroke_width(3);
         chart.draw_series(DashedLineSeries::new(line.points.iter().copied(), dashes.0, dashes.1, style))?;
         legend_line(&take(&mut rest, LEGEND), &line.name, style, dashes)?;
@@ -144,8 +144,14 @@ fn percentiles(area: &Area<'_>, series: &[Series]) -> Drawn {
     Ok(())
 }
 
+/// Returns the dashes of a line that follows the `earlier` ones. Rows of one system share its colour, so their lines
+/// differ in their dashes.
+pub(super) fn dashes<'s>(earlier: impl Iterator<Item = &'s Series>, tone: Tone) -> Dashes {
+    [SOLID, DASHED, DOTTED][earlier.filter(|other| other.tone == tone).count() % 3]
+}
+
 /// Names a line below its chart. The legend of `plotters` lies inside the chart, where it can cover the data.
-fn legend_line(area: &Area<'_>, name: &str, style: ShapeStyle, dashes: Dashes) -> Drawn {
+pub(super) fn legend_line(area: &Area<'_>, name: &str, style: ShapeStyle, dashes: Dashes) -> Drawn {
     let left = LABELS as i32;
     let y = LEGEND as i32 / 2;
     area.draw(&plotters::element::DashedPathElement::new([(left, y), (left + 24, y)], dashes.0, dashes.1, style))?;

@@ -1,10 +1,11 @@
 //! Parses the command line and dispatches to the subcommands.
 
 mod exit;
+mod repeat;
 mod select;
 pub mod show;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -53,9 +54,9 @@ enum Command {
     Run {
         #[command(flatten)]
         args: Box<RunArgs>,
-        /// Print the planned blocks and their estimated duration without running them.
+        /// Check everything, and print the plan with its time and disk space instead of running it.
         #[arg(long)]
-        plan: bool,
+        dry_run: bool,
     },
     #[command(flatten)]
     Show(show::Show),
@@ -92,15 +93,21 @@ struct Folders {
     settings: PathBuf,
 }
 
+#[allow(clippy::doc_markdown, reason = "the text is the help page")]
 #[derive(Debug, Args)]
 struct RunArgs {
     /// Profile that selects rows, durations and rounds: smoke, quick, reference (used for `results/reference`),
     /// baseline (the default with --baseline), or a TOML file like those in harness/profiles.
     #[arg(long, default_value = "quick", default_value_if("baseline", ArgPredicate::IsPresent, "baseline"))]
     profile: String,
-    /// Run only these workloads (repeatable or comma-separated).
+    /// Run these workloads instead of the profile's: names of built-in ones, or paths of TOML files or of OpenMessaging
+    /// Benchmark's YAML files (repeatable or comma-separated).
     #[arg(long, value_delimiter = ',')]
     workload: Vec<String>,
+    /// Override a parameter of the workloads, as in record_bytes=4KiB. Several values are a sweep: partitions=1,4,16
+    /// (repeatable).
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
     /// Path of another `walrus` binary to compare against. The two builds take turns in every row of the broker, and the
     /// summary says whether this build is slower. Only networked rows can be compared, because walrus-embedded is
     /// compiled into the harness. Without --systems, only `walrus` is run.
@@ -113,9 +120,6 @@ struct RunArgs {
     /// Number of rounds, in each of which every row runs once. A verdict needs six. Overrides the profile.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Duration of each timed run in seconds. Overrides the profile.
-    #[arg(long, value_parser = seconds)]
-    seconds: Option<f64>,
     /// Results directory. An existing run is resumed if its binaries, settings and durations are unchanged. Default:
     /// results/<date>-<profile>.
     #[arg(long)]
@@ -142,13 +146,6 @@ struct RunArgs {
     verbose: bool,
 }
 
-/// Parses a run duration in seconds.
-fn seconds(text: &str) -> Result<f64, String> {
-    const DAY_S: f64 = 86_400.0;
-    let seconds = text.parse::<f64>().ok().filter(|seconds| *seconds > 0.0 && *seconds <= DAY_S);
-    seconds.ok_or_else(|| format!("the duration must be more than 0 seconds and at most {DAY_S}"))
-}
-
 /// Runs the command line and returns the process exit code.
 pub(crate) fn main() -> i32 {
     match Cli::parse().command {
@@ -156,7 +153,7 @@ pub(crate) fn main() -> i32 {
         Command::RawServer(args) => raw_server(&args),
         Command::Systems(folders) => systems(&folders),
         Command::Show(command) => report(show::run(&command).map(|()| 0).map_err(|error| error.to_string())),
-        Command::Run { args, plan } => report(run(&args, plan)),
+        Command::Run { args, dry_run } => report(run(&args, dry_run)),
     }
 }
 
@@ -195,7 +192,7 @@ fn systems(folders: &Folders) -> i32 {
     0
 }
 
-fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
+fn run(args: &RunArgs, is_dry_run: bool) -> Result<i32, String> {
     let clusters = args.clusters()?;
     let tools = Tools { clusters: clusters.clone(), ..tools(args.baseline.as_deref(), &args.folders) };
     watch_signals()?;
@@ -208,6 +205,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     let mut skipped = if clusters.is_empty() { BTreeSet::new() } else { select::remote(&mut plan, &clusters) };
     let missing = preflight::missing(&plan, &tools);
     skipped.append(&mut select::local(&mut plan, &tools, &missing));
+    plan.notes.iter().for_each(|note| eprintln!("{}", note.trim_end()));
     skipped.iter().for_each(|skipped| eprintln!("{skipped}"));
     if plan.blocks.is_empty() && plan.survival.is_empty() {
         report_findings(missing.into_values().collect())?;
@@ -217,12 +215,18 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
     let out = args.out.clone().unwrap_or_else(|| default_out(&args.profile));
     let before = ResumeState::of(&out).map_err(|error| error.to_string())?;
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
-    announce(&plan, &clusters, &out);
+
+    let bench = BenchDir::make(&args.bench_dir)?;
+    let env = Env { raw_settings: before.raw_settings, ..environment(tools, &bench.0) };
+    let found = preflight::check(&plan, &env);
+    let mut warnings = report_findings(missing.into_values().chain(found).collect())?;
+
+    announce(&plan, &args.workload, &clusters, &out);
     if before.rows > 0 {
         println!("resuming with {} existing rows; incomplete rounds are run again", before.rows);
     }
-    if only_plan {
-        // Ignore a broken pipe, as in `harness run --plan | head`.
+    if is_dry_run {
+        // Ignore a broken pipe, as in `harness run --dry-run | head`.
         let _ = write!(std::io::stdout(), "{}", progress::outline(&plan));
         return Ok(0);
     }
@@ -230,17 +234,13 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         return Ok(EXIT_INTERRUPTED);
     }
 
-    let bench = BenchDir::make(&args.bench_dir)?;
-    std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
-    let env = Env { raw_settings: before.raw_settings, ..environment(tools, &bench.0) };
-    let found = preflight::check(&plan, &bench.0, &env.tools);
-    let mut warnings = report_findings(missing.into_values().chain(found).collect())?;
-
     let mut described = provenance::describe(&env, &plan, profile::short_name(&args.profile), throttle);
     described["skipped"] = serde_json::json!(skipped);
     // A control must not be added to a run with other systems, which the report would then take for the same one.
     described["fingerprint"]["control"] = serde_json::json!(args.control);
     resume::check(&out, &described["fingerprint"])?;
+    described["repeat"] =
+        repeat::save(args, &plan, &out).map_err(|error| format!("{}: {error}", out.display()))?.into();
 
     let warmed = host::memory::warm_and_measure(&env.bench_dir, plan.profile.warm_memory_bytes);
     let result = warmed.map_err(SessionError::from).and_then(|freed_memory| {
@@ -252,6 +252,7 @@ fn run(args: &RunArgs, only_plan: bool) -> Result<i32, String> {
         described["machine"]["freed_memory"] = serde_json::json!(freed_memory);
         host::quiesce()?;
         provenance::save(&out, &described).map_err(RunError::from)?;
+        let env = Env { is_freed_memory_slow: freed_memory.is_some_and(|memory| memory.is_slow), ..env };
         Session::open(env, &plan, &out)?.verbose(args.verbose).run()
     });
 
@@ -295,9 +296,9 @@ impl RunArgs {
         RunOptions {
             profile: self.profile.clone(),
             workloads: self.workload.clone(),
+            overrides: self.set.clone(),
             systems,
             rounds: self.rounds,
-            seconds: self.seconds,
             has_baseline,
             has_control: self.control.is_some(),
             systems_dir: Some(self.folders.settings.clone()),
@@ -306,9 +307,9 @@ impl RunArgs {
 }
 
 /// Prints the minutes and gigabytes that the run will take.
-fn announce(plan: &Plan, clusters: &[RemoteCluster], out: &Path) {
+fn announce(plan: &Plan, workloads: &[String], clusters: &[RemoteCluster], out: &Path) {
     let estimate::Estimate { mut seconds, written_bytes, held_bytes } = estimate::of_plan(plan);
-    let mut disk = format!("{:.0} GB written, {:.1} GB of disk", written_bytes / 1e9, held_bytes / 1e9);
+    let mut disk = format!("{:.1} GB written, {:.1} GB of disk", written_bytes / 1e9, held_bytes / 1e9);
     if let Some(RemoteCluster { replicas, .. }) = clusters.first() {
         let rows = plan.blocks.iter().map(|block| block.rows.len()).sum::<usize>() as f64;
         let warm_ups = rows * (plan.profile.warmup_s_max / remote::WARM_UP_S).min(1.0);
@@ -320,7 +321,11 @@ fn announce(plan: &Plan, clusters: &[RemoteCluster], out: &Path) {
         }
         println!("the brokers need disk space for all of it unless they apply retention within seconds");
     }
-    let about = if clusters.is_empty() { &plan.profile.about } else { "remote clusters" };
+    let about = match (workloads, clusters) {
+        ([], []) => plan.profile.about.clone(),
+        ([], _) => "remote clusters".to_owned(),
+        _ => workloads.join(", "),
+    };
     println!("{about}: about {:.0} min, {disk}; results in {}", (seconds / 60.0).ceil(), out.display());
 }
 
@@ -341,8 +346,8 @@ fn environment(tools: Tools, bench_dir: &Path) -> Env {
         device: Device::of(bench_dir),
         bench_dir: bench_dir.to_owned(),
         tools,
-        raw_settings: HashMap::new(),
         cores: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
+        ..Env::default()
     }
 }
 
@@ -399,23 +404,4 @@ fn watch_signals() -> Result<(), String> {
 fn default_out(profile: &str) -> PathBuf {
     let now = provenance::utc_now().replace(':', "");
     PathBuf::from("results").join(format!("{now}-{}", profile::short_name(profile)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn rejected(words: &[&str]) -> String {
-        let parsed = Cli::try_parse_from(["harness"].iter().chain(words));
-        parsed.map_or_else(|error| error.to_string(), |cli| panic!("{words:?}: {cli:?}"))
-    }
-
-    #[test]
-    fn an_invalid_duration_is_rejected() {
-        for wrong in ["-1", "0", "nan", "inf", "1e300", "soon"] {
-            let text = rejected(&["run", &format!("--seconds={wrong}")]);
-            assert!(text.contains("more than 0 seconds"), "{text}");
-        }
-        assert_eq!(seconds("2.5"), Ok(2.5));
-    }
 }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use walrus_drivers::remote::RemoteCluster;
-use walrus_drivers::{Durability, Tools, registry, slow_fsync};
+use walrus_drivers::{Tools, registry, slow_fsync};
 use walrus_faults::{DiskSize, Machine};
 
 use crate::plan::profile::{RowName, natural_deployment};
-use crate::plan::{MODEL, Plan, survival};
-use crate::results::case::{Case, Kind};
+use crate::plan::{Block, MODEL, Plan, limits, survival};
+use crate::results::case::Case;
 use crate::results::survival::NAME as SURVIVAL;
 use crate::run::preflight::Finding;
 
@@ -30,11 +30,16 @@ impl Skipped {
 
 impl std::fmt::Display for Skipped {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "skipping {}: {}", format!("{} {}", self.workload, self.system).trim_end(), self.reason)
+        write!(
+            f,
+            "skipping {}: {}",
+            format!("{} on {}", self.workload, self.system).trim_end_matches(" on "),
+            self.reason
+        )
     }
 }
 
-/// Removes the `missing` systems, the rows whose durability a system lacks, and TLS, a slow fsync and power cuts if
+/// Removes the `missing` systems, the rows that a system cannot run, and TLS, a slow fsync and power cuts if
 /// they are impossible.
 pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, Finding>) -> BTreeSet<Skipped> {
     let can_run = |name: &str, deployment, durability| {
@@ -43,7 +48,7 @@ pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, F
     };
     let mut skipped = BTreeSet::new();
     if !cfg!(feature = "tls") {
-        let reason = "this build has no TLS; build with --features tls, or run: make bench-all WORKLOAD=typical-tls";
+        let reason = "this build has no TLS; run: make bench-all TLS=1";
         let over_tls = plan.blocks.extract_if(.., |block| block.case.tls);
         skipped.extend(over_tls.map(|block| Skipped::new(&block.workload, "", reason)));
     }
@@ -54,12 +59,15 @@ pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, F
         let slow = plan.blocks.extract_if(.., |block| block.case.slow_fsync);
         skipped.extend(slow.map(|block| Skipped::new(&block.workload, "", &reason)));
     }
-    for block in &plan.blocks {
-        let present = block.rows.iter().filter(|row| !missing.contains_key(&row.system));
-        let unable = present.filter(|row| !can_run(&row.system, row.deployment, block.case.durability));
-        skipped.extend(unable.map(|row| Skipped::new(&block.workload, &row.system, "it has no setting for fsync")));
-    }
-    plan.retain(|row, case| can_run(&row.system, row.deployment, case.durability));
+
+    plan.retain(|row, block| {
+        let system = registry::find(tools, &row.system, row.deployment).filter(|_| !missing.contains_key(&row.system));
+        let Some(system) = system else { return false };
+        let obstacle = limits::obstacle(system.as_ref(), row, &block.case);
+        skipped.extend(obstacle.iter().map(|reason| Skipped::new(&block.workload, &row.to_string(), reason)));
+        obstacle.is_none()
+    });
+
     if plan.survival.iter().any(|round| round.trial.is_power_cut())
         && let Err(reason) = try_simulated_disk()
     {
@@ -90,36 +98,42 @@ pub(super) fn remote(plan: &mut Plan, clusters: &[RemoteCluster]) -> BTreeSet<Sk
     if !std::mem::take(&mut plan.survival).is_empty() {
         skipped.insert(Skipped::new(SURVIVAL, "", "the harness cannot crash a remote broker or cut its power"));
     }
-    plan.blocks.retain_mut(|block| {
+
+    let mut loads = Vec::new();
+    for mut block in std::mem::take(&mut plan.blocks) {
         let of_each = |row: &RowName| -> Vec<RowName> {
             clusters.iter().map(|cluster| RowName { system: cluster.name.clone(), ..row.clone() }).collect()
         };
-        block.rows = block.rows.iter().filter(|row| row.system == MODEL).flat_map(of_each).collect();
-        block.has_ceilings = false;
-        let obstacle = obstacle(&block.case);
-        skipped.extend(obstacle.map(|reason| Skipped::new(&block.workload, "", reason)));
-        obstacle.is_none() && !block.rows.is_empty()
-    });
+        let rows: Vec<RowName> = block.rows.iter().filter(|row| row.system == MODEL).flat_map(of_each).collect();
+        let has_nodes = block.case.nodes > 1;
+        block.case.nodes = 1;
+        block.case.replicas = 1;
+        let varies: Vec<&str> = block.case.varied().filter(|key| !["nodes", "replicas"].contains(key)).collect();
+        block.case.varies = varies.join(" ");
+
+        let load = Case { title: String::new(), about: String::new(), varies: String::new(), ..block.case.clone() };
+        let obstacle = match limits::remote_obstacle(&block.case) {
+            None if rows.is_empty() => Some("it has no row of `kafka`, whose clients a remote cluster gets"),
+            None if loads.contains(&load) => Some("it would repeat another case, because all of them use REPLICAS"),
+            obstacle => obstacle,
+        };
+        if let Some(reason) = obstacle {
+            skipped.insert(Skipped::new(&block.workload, "", reason));
+            continue;
+        }
+
+        if has_nodes {
+            plan.notes
+                .push(block.places.locate("the cluster's own brokers and REPLICAS replace `nodes` and `replicas`"));
+        }
+        loads.push(load);
+        plan.blocks.push(Block { rows, has_ceilings: false, ..block });
+    }
+
     // This machine only runs the clients, so its memory does not matter.
     plan.burst_bytes = plan.profile.burst_bytes_max;
     plan.profile.warm_memory_bytes = 0;
     plan.profile.raw_trials_max = 0;
     plan.dirty_bytes = 0;
     skipped
-}
-
-/// Returns the reason why a case cannot run on a remote cluster, if there is one.
-fn obstacle(case: &Case) -> Option<&'static str> {
-    match case.kind {
-        Kind::Failover => Some("the harness cannot kill a remote broker"),
-        Kind::ReadCold => Some("cold reads need control over the brokers' page cache"),
-        Kind::Compaction => Some("the harness cannot see when a remote broker has finished compacting"),
-        Kind::Queue => Some("the light client supports share groups only on a single broker"),
-        _ if case.durability == Durability::Synced => Some("a Kafka client can neither request nor observe an fsync"),
-        _ if case.tls => Some("the harness has no certificate or login for a remote broker"),
-        _ if case.tiered => Some("the harness cannot give a remote broker a bucket"),
-        _ if case.slow_fsync => Some("the harness cannot delay the fsyncs of a remote broker"),
-        _ if case.nodes > 1 => Some("its three-node cases would repeat other rows, which all use REPLICAS"),
-        _ => None,
-    }
 }

@@ -23,6 +23,8 @@ const STEP_BYTES: u64 = 32 << 20;
 const IDLE_BYTES_MAX: u64 = 4 << 30;
 /// Memory that is touched again right after it was freed.
 const REUSED_BYTES: u64 = 256 << 20;
+/// The most memory that is pre-faulted beyond what a run needs.
+const MARGIN_BYTES_MAX: u64 = 2 << 30;
 /// Idle memory counts as slow if reused memory is at least this many times as fast.
 const SLOW_FACTOR: f64 = 2.0;
 
@@ -33,7 +35,7 @@ pub struct FreedMemory {
     idle_mb_per_s: f64,
     /// For memory that was freed just before.
     reused_mb_per_s: f64,
-    is_slow: bool,
+    pub is_slow: bool,
 }
 
 impl FreedMemory {
@@ -67,10 +69,14 @@ pub fn warm_and_measure(dir: &Path, bytes: u64) -> Result<Option<FreedMemory>, R
     Ok(FreedMemory::of(&idle, &reused))
 }
 
-/// Pre-faults page-cache memory for `bytes` of files. Call this right before a run.
-pub fn warm_page_cache(dir: &Path, bytes: u64) -> Result<(), RunError> {
-    // A guest reports a sixteenth of its free pages every two seconds.
-    let bytes = bytes + bytes.min(meminfo::bytes("MemFree") / 16);
+/// Pre-faults page-cache memory for `bytes` of files. Call this right before a run. `is_slow` is
+/// [`FreedMemory::is_slow`], if that was measured.
+pub fn warm_page_cache(dir: &Path, bytes: u64, is_slow: bool) -> Result<(), RunError> {
+    // A guest reports a sixteenth of its free pages every two seconds, which can be all that a short burst needs. With a
+    // margin of only the burst's size, 8 of 11 bursts of 435 MiB lost over 5% of their CPU time to the host, and none
+    // did with the whole sixteenth.
+    let margin_max = if is_slow && bytes > 0 { MARGIN_BYTES_MAX } else { bytes };
+    let bytes = bytes + margin_max.min(meminfo::bytes("MemFree") / 16);
     touch(dir, bytes.min(meminfo::bytes("MemAvailable") / 100 * 90)).map(drop)
 }
 

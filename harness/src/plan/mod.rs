@@ -4,27 +4,31 @@
 //! all the rows that are compared in it. In each *round* of a block, every row runs once. The *ceilings* are
 //! pseudo-systems that bound the results: `raw` is the bare hardware and `null` is the load generator alone.
 
+pub mod limits;
 pub mod order;
 pub mod profile;
 pub mod resume;
+mod selection;
 pub mod settings;
 pub mod survival;
 pub mod workload;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use walrus_drivers::folder::Folder;
-use walrus_drivers::protocol::Protocol;
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Ceiling, Deployment, Durability, registry};
+use walrus_drivers::{Ceiling, Deployment, registry};
 
 use self::profile::{BlockTable, Profile, RowName};
+use self::selection::Selection;
+use self::workload::{Changes, Defined, Entry, Places, Workload};
 use crate::host::Throttle;
 use crate::results::case::{Case, Kind};
 use crate::results::survival::NAME as SURVIVAL;
+use crate::results::units::{exact, human_bytes};
 use walrus_worker::protocol::Load;
 
-/// The system whose rows a system runs if no profile lists it. A remote cluster also takes its client settings.
+/// The system whose rows a system runs if no workload lists it. A remote cluster also takes its client settings.
 pub const MODEL: &str = "kafka";
 
 /// Duration of a failover run in seconds. It must outlast Kafka's default broker session timeout of 9 s.
@@ -36,13 +40,15 @@ pub const KILL_AT_S: f64 = 10.0;
 const QUIET_PER_S: f64 = 100.0;
 /// No profile shrinks the retention of a partition below this, so that a segment stays larger than a batch.
 const RETENTION_BYTES_MIN: u64 = 8 << 20;
+/// The smallest segment that Kafka accepts.
+const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
 /// Sustained write rate of the fastest system on a fast device.
 const SUSTAINED_BYTES_PER_S: f64 = 1.5e9;
 
 /// Disk budget of a timed closed loop, per second and in total. A faster system stops early, so that the disk estimate
 /// printed before the run holds on any machine.
-const TIMED_BYTES_PER_S: f64 = 3e9;
+pub const TIMED_BYTES_PER_S: f64 = 3e9;
 const TIMED_BYTES_MAX: f64 = 48e9;
 
 /// The command-line options that shape the plan.
@@ -50,14 +56,14 @@ const TIMED_BYTES_MAX: f64 = 48e9;
 pub struct RunOptions {
     /// Name of the profile.
     pub profile: String,
-    /// Workloads to run. Empty means those of the profile.
+    /// Names or paths of the workloads to run. Empty means those of the profile.
     pub workloads: Vec<String>,
+    /// Parameters that replace those of the workloads, each as `KEY=VALUE`.
+    pub overrides: Vec<String>,
     /// Systems to run in addition to the ceilings. Empty means all.
     pub systems: Vec<String>,
     /// Overrides the profile's number of rounds.
     pub rounds: Option<u32>,
-    /// Overrides the profile's durations.
-    pub seconds: Option<f64>,
     /// Whether each row of the broker also runs on a baseline build.
     pub has_baseline: bool,
     /// Whether each row also runs as its own control.
@@ -67,7 +73,7 @@ pub struct RunOptions {
 }
 
 /// One case of a workload with the rows that are compared in it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Block {
     /// Name of the workload.
     pub workload: String,
@@ -77,21 +83,26 @@ pub struct Block {
     pub rounds: u32,
     /// Whether the embedded `raw` runs before and after each round.
     pub has_ceilings: bool,
+    /// Where the case was written.
+    pub places: Places,
 }
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker(&self, row: &RowName) -> (String, Durability, u32, [bool; 8]) {
+    pub fn broker(&self, row: &RowName) -> (String, Vec<String>, u32, [bool; 9]) {
         let case = &self.case;
         let driver = registry::driver(&row.system);
         let system = driver.as_ref().map_or(row.system.as_str(), |driver| driver.server_name()).to_owned();
+        let prefix = format!("{system}.");
+        let settings = case.settings().into_iter().filter(|(key, _)| key.starts_with(&prefix));
         (
             system,
-            case.durability,
+            settings.map(|(key, value)| format!("{key}={value}")).collect(),
             case.nodes,
             [
                 row.variant.contains("vanilla"),
                 row.is_control,
+                case.replicas > 1,
                 case.kind == Kind::Failover,
                 case.kind == Kind::Compaction,
                 case.kind == Kind::Queue,
@@ -115,6 +126,10 @@ pub struct Plan {
     pub blocks: Vec<Block>,
     /// The crash tests.
     pub survival: Vec<survival::Round>,
+    /// The text of each workload with all its parameters and overrides, by its name.
+    pub resolved: BTreeMap<String, String>,
+    /// What runs differently than a file says.
+    pub notes: Vec<String>,
 }
 
 /// Time limit in seconds for writing the records that a case reads or compacts.
@@ -123,41 +138,92 @@ const FIXTURE_S_MAX: f64 = 120.0;
 impl Plan {
     /// Selects the blocks and rows for the given options.
     pub fn make(options: &RunOptions, throttle: Throttle) -> Result<Plan, String> {
-        let mut profile = profile::find(&options.profile)?;
-        if let Some(seconds) = options.seconds {
-            profile.sustained_s = seconds;
-            profile.timed_s = seconds;
-            profile.open_s = seconds;
-            profile.open_warmup_s = profile.open_warmup_s.min(seconds / 4.0);
-        }
+        let profile = profile::find(&options.profile)?;
+        let workloads = workloads(&profile, options)?;
+        let mut plan = Plan {
+            burst_bytes: throttle.burst_bytes(profile.burst_bytes_max),
+            dirty_bytes: throttle.dirty_bytes,
+            blocks: Vec::new(),
+            survival: survival_subjects(&profile, options)?,
+            resolved: BTreeMap::new(),
+            notes: workloads.iter().filter_map(|workload| workload.translation.clone()).collect(),
+            profile,
+        };
 
-        let mut blocks = Vec::new();
-        for table in tables(&profile, &options.workloads)? {
-            add_blocks(&table, &profile, options, &mut blocks)?;
+        let selection = Selection::of(options, &workloads)?;
+        for Workload { name, cases, .. } in &workloads {
+            for defined in cases {
+                plan.add_block(name, defined, &selection, options)?;
+            }
         }
-        let burst_bytes = throttle.burst_bytes(profile.burst_bytes_max);
-        for Block { case, .. } in &mut blocks {
-            fit_retention(case, &profile, throttle);
-            fit_backlog(case, &profile);
+        for block in &mut plan.blocks {
+            let changes =
+                [fit_retention(&mut block.case, &plan.profile, throttle), fit_backlog(&mut block.case, &plan.profile)];
+            plan.notes.extend(changes.into_iter().flatten().map(|change| block.places.locate(&change)));
         }
+        plan.notes.dedup();
 
-        let survival = survival_subjects(&profile, options)?;
-        if blocks.is_empty() && survival.is_empty() {
+        if plan.blocks.is_empty() && plan.survival.is_empty() {
             return Err("no rows match the selection; `harness systems` lists the systems".into());
         }
-        if options.has_baseline && !blocks.iter().flat_map(|block| &block.rows).any(|row| row.system == BASELINE) {
+        if options.has_baseline && !plan.blocks.iter().flat_map(|block| &block.rows).any(|row| row.system == BASELINE) {
             return Err("no rows can be compared with the baseline: only `walrus` rows use the broker binary \
                         (walrus-embedded is compiled into the harness); add --systems walrus"
                 .into());
         }
-        Ok(Plan { profile, burst_bytes, dirty_bytes: throttle.dirty_bytes, blocks, survival })
+        Ok(plan)
+    }
+
+    fn add_block(
+        &mut self,
+        workload: &str,
+        defined: &Defined,
+        selection: &Selection<'_>,
+        options: &RunOptions,
+    ) -> Result<(), String> {
+        let Defined { case, places, .. } = defined;
+        if self.blocks.iter().any(|block| block.workload == workload && block.case == *case) {
+            return Err(places.locate("this case is listed twice; put its rows into one block"));
+        }
+        let rounds = options.rounds.or(defined.rounds).unwrap_or(self.profile.rounds);
+        *self.resolved.entry(workload.to_owned()).or_default() += &format!("\n{}", defined.to_toml(rounds));
+
+        let mut rows = selection.rows(&defined.rows);
+        let wants_raw = options.systems.contains(&RowName::raw().system);
+        let has_ceilings = self.profile.ceilings && has_ceilings(case);
+        let has_subject = wants_raw || rows.iter().any(|row| !row.is_raw());
+        let shows_disk_limit = case.kind == Kind::Sustained && has_subject && !options.has_baseline;
+        if has_ceilings {
+            keep_needed_ceilings(&mut rows);
+        } else if !shows_disk_limit {
+            rows.retain(|row| row.ceiling().is_none());
+        }
+
+        if options.has_baseline {
+            add_baseline(&mut rows);
+        }
+        if options.has_control {
+            add_controls(&mut rows);
+        }
+        if !rows.is_empty() || wants_raw && has_ceilings {
+            let workload = workload.to_owned();
+            self.blocks.push(Block {
+                workload,
+                case: case.clone(),
+                rows,
+                rounds,
+                has_ceilings,
+                places: places.clone(),
+            });
+        }
+        Ok(())
     }
 
     /// Removes the rows that `keep` rejects, and any block that is then left with only ceilings.
-    pub fn retain(&mut self, keep: impl Fn(&RowName, &Case) -> bool) {
+    pub fn retain(&mut self, mut keep: impl FnMut(&RowName, &Block) -> bool) {
         self.blocks.retain_mut(|block| {
             let count = block.rows.len();
-            block.rows.retain(|row| keep(row, &block.case));
+            block.rows = block.rows.iter().filter(|row| keep(row, block)).cloned().collect();
             let is_whole = block.rows.len() == count;
             if block.has_ceilings {
                 keep_needed_ceilings(&mut block.rows);
@@ -175,7 +241,7 @@ impl Plan {
     /// Returns the payload bytes of the topic that is read beside the load, or 0 if the case has none.
     pub fn backlog_bytes(&self, case: &Case) -> u64 {
         if case.kind == Kind::Backlog {
-            2 * self.profile.burst_bytes_max * case.body.compression_ratio(case.codec)
+            (2.0 * self.profile.burst_bytes_max as f64 * case.body().compression_ratio(case.codec)) as u64
         } else {
             0
         }
@@ -187,27 +253,35 @@ impl Plan {
         let warmup_s = profile.open_warmup_s + f64::from(case.extra_warmup_s);
         let volume = self.burst_bytes * u64::from(case.volume_pct) / 100;
 
-        let (seconds, payload_bytes) = match case.kind {
-            // A cluster on one machine writes every byte once per replica.
-            Kind::Burst => (profile.closed_s_max, Some(volume / u64::from(case.replicas))),
-            // Every system must read the same volume, however long it takes to write.
-            Kind::ReadCold | Kind::ReadWarm => (FIXTURE_S_MAX, Some(volume)),
-            Kind::Sustained if !row.is_raw() => (profile.sustained_s, None),
-            Kind::Sustained | Kind::Saturation => (profile.sustained_s / 3.0, None),
-            Kind::Timed => (profile.timed_s, payload_budget_bytes(profile.timed_s, row)),
-            Kind::Tail => (warmup_s + profile.open_s, None),
-            Kind::Backlog => (warmup_s + profile.sustained_s, None),
-            Kind::Failover => (FAILOVER_S, None),
+        let profile_s = match case.kind {
+            Kind::Burst => profile.closed_s_max,
+            Kind::ReadCold | Kind::ReadWarm | Kind::Compaction => FIXTURE_S_MAX,
+            Kind::Sustained if !row.is_raw() => profile.sustained_s,
+            Kind::Sustained | Kind::Saturation => profile.sustained_s / 3.0,
+            Kind::Timed | Kind::Queue => profile.timed_s,
+            Kind::Tail => profile.open_s,
+            Kind::Backlog => profile.sustained_s,
+            Kind::Failover => FAILOVER_S,
             // The first transactions also open the partitions, so a longer round dilutes that cost.
-            Kind::Transactions => (2.0 * profile.timed_s, None),
-            Kind::Compaction => (FIXTURE_S_MAX, case.compaction_payload_bytes()),
-            Kind::Queue => (profile.timed_s, case.backlog_records.map(|records| records * case.keyed_record_bytes())),
+            Kind::Transactions => 2.0 * profile.timed_s,
+        };
+        let round_s = case.round_s.map_or(profile_s, |seconds| seconds.0);
+
+        let payload_bytes = match case.kind {
+            // A cluster on one machine writes every byte once per replica.
+            Kind::Burst => Some(volume / u64::from(case.replicas)),
+            // Every system must read the same volume, however long it takes to write.
+            Kind::ReadCold | Kind::ReadWarm => Some(volume),
+            Kind::Timed => payload_budget_bytes(round_s, row).map(|bytes| bytes / u64::from(case.replicas)),
+            Kind::Compaction => case.compaction_payload_bytes(),
+            Kind::Queue => case.backlog_records.map(|records| records * case.keyed_record_bytes()),
+            _ => None,
         };
 
         Load {
             record_bytes: case.record_bytes(),
-            body: case.body,
-            seconds: Some(seconds),
+            body: case.body(),
+            seconds: Some(if case.kind.is_end_to_end() { warmup_s + round_s } else { round_s }),
             payload_bytes,
             is_burst: case.kind == Kind::Burst,
             primes_partitions: case.prime_partitions,
@@ -215,7 +289,9 @@ impl Plan {
             warmup_s: if case.rate_per_s.is_some() { warmup_s } else { 0.0 },
             tail: case.kind.is_end_to_end(),
             groups: case.groups,
-            has_ramp: case.retention_bytes.is_some(),
+            members: case.members,
+            has_ramp: case.kind.has_ramp(),
+            fills_retention: case.fill_retention,
             quiet_per_s: (case.kind == Kind::Sustained && !row.is_raw()).then_some(QUIET_PER_S),
             kill_at_s: (case.kind == Kind::Failover).then_some(KILL_AT_S),
             ack_log: None,
@@ -223,9 +299,10 @@ impl Plan {
     }
 }
 
-/// Fits the retention to the profile and the machine. It keeps its number of segments.
-fn fit_retention(case: &mut Case, profile: &Profile, throttle: Throttle) {
-    let Some(stated) = case.retention_bytes else { return };
+/// Fits a retention that every round fills to the profile and the machine. It keeps its number of segments. Returns a
+/// note if it has shrunk.
+fn fit_retention(case: &mut Case, profile: &Profile, throttle: Throttle) -> Option<String> {
+    let stated = case.filled_bytes()?;
     let bytes_max = profile.retention_bytes_max / case.partition_replicas();
     let fitted = if case.outgrow_cache {
         // Keep more than the kernel lets become dirty. Otherwise data could be deleted without ever reaching the disk.
@@ -236,19 +313,29 @@ fn fit_retention(case: &mut Case, profile: &Profile, throttle: Throttle) {
     };
     case.retention_bytes = Some(fitted);
     scale_segments(case, stated, fitted);
+    (fitted < stated).then(|| {
+        let fitted = human_bytes(fitted as f64);
+        format!(
+            "`retention_bytes` shrinks to {fitted}, and the segments alike, to fit the profile's retention_bytes_max"
+        )
+    })
 }
 
-/// Limits the records that are drained or compacted to a burst. They keep their number of segments.
-fn fit_backlog(case: &mut Case, profile: &Profile) {
-    let Some(stated) = case.backlog_records else { return };
+/// Limits the records that are drained or compacted to a burst. They keep their number of segments. Returns a note
+/// if they have become fewer.
+fn fit_backlog(case: &mut Case, profile: &Profile) -> Option<String> {
+    let stated = case.backlog_records?;
     let fitted = stated.min(profile.burst_bytes_max / case.keyed_record_bytes());
     case.backlog_records = Some(fitted);
     scale_segments(case, stated, fitted);
+    (fitted < stated)
+        .then(|| format!("`backlog_records` shrinks to {}, to fit the profile's burst_bytes_max", exact(fitted)))
 }
 
 fn scale_segments(case: &mut Case, stated: u64, fitted: u64) {
     let scale = |bytes: u64| (u128::from(bytes) * u128::from(fitted) / u128::from(stated.max(1))) as u64;
-    case.segment_bytes = case.segment_bytes.map(scale);
+    let bytes_min = SEGMENT_BYTES_MIN.max(2 * case.largest_batch_bytes());
+    case.segment_bytes = case.segment_bytes.map(|bytes| scale(bytes).max(bytes_min.min(bytes)));
 }
 
 /// Returns the payload limit that keeps a run of `seconds` within its disk budget.
@@ -276,28 +363,35 @@ pub fn page_cache_bytes(case: &Case, load: &Load) -> u64 {
 fn has_ceilings(case: &Case) -> bool {
     // Three replicas on one device cannot be compared with a ceiling that writes once, nor can compressed records
     // with one that writes all their bytes.
-    case.nodes == 1 && !case.needs_kafka_protocol() && matches!(case.kind, Kind::Burst | Kind::Timed)
+    case.nodes == 1
+        && case.kafka_key().is_none()
+        && case.segment_bytes.or(case.retention_bytes).is_none()
+        && matches!(case.kind, Kind::Burst | Kind::Timed)
 }
 
-/// Returns the profile's tables for the requested workloads. Those that it lacks come from `reference`.
-fn tables(profile: &Profile, workloads: &[String]) -> Result<Vec<BlockTable>, String> {
-    if workloads.is_empty() {
-        return Ok(profile.block.clone());
-    }
-    let reference = profile::find("reference")?;
-    let mut tables = Vec::new();
-    for name in workloads.iter().filter(|name| *name != SURVIVAL) {
-        workload::find(name, &[]).map_err(|error| error.to_string())?;
-        let of = |profile: &Profile| -> Vec<BlockTable> {
-            profile.block.iter().filter(|table| table.workload == *name).cloned().collect()
-        };
-        let found = Some(of(profile)).filter(|own| !own.is_empty()).unwrap_or_else(|| of(&reference));
-        if found.is_empty() {
-            return Err(format!("no profile has rows for workload {name}"));
+/// Loads the requested workloads, or else those of the profile. The profile's changes apply in both cases.
+fn workloads(profile: &Profile, options: &RunOptions) -> Result<Vec<Workload>, String> {
+    let mut tables = if options.workloads.is_empty() { profile.block.clone() } else { Vec::new() };
+    for source in options.workloads.iter().filter(|name| *name != SURVIVAL) {
+        let count = tables.len();
+        tables.extend(profile.block.iter().filter(|table| table.workload == *source).cloned());
+        if tables.len() == count {
+            tables.push(BlockTable { workload: source.clone(), ..BlockTable::default() });
         }
-        tables.extend(found);
     }
-    Ok(tables)
+
+    let of_user: Vec<Entry> =
+        options.overrides.iter().map(|text| Entry::of_argument(text)).collect::<Result<_, _>>()?;
+    if let Some(entry) = of_user.first().filter(|_| tables.is_empty()) {
+        return Err(format!("{}: the crash tests take no parameters; change them in a profile", entry.place));
+    }
+    let place = format!("profile {}", options.profile);
+    let load = |table: &BlockTable| {
+        let only = Entry::of_table(&table.only, &place);
+        let of_profile = Entry::of_table(&table.overrides, &place);
+        workload::load(&table.workload, &Changes { only, of_profile, of_user: of_user.clone() })
+    };
+    tables.iter().map(load).collect()
 }
 
 /// Returns the crash tests that the profile or the command line asks for.
@@ -311,76 +405,6 @@ fn survival_subjects(profile: &Profile, options: &RunOptions) -> Result<Vec<surv
         table => table.clone(),
     };
     Ok(table.map(|table| survival::rounds(&table, &options.systems)).unwrap_or_default())
-}
-
-fn add_blocks(
-    table: &BlockTable,
-    profile: &Profile,
-    options: &RunOptions,
-    blocks: &mut Vec<Block>,
-) -> Result<(), String> {
-    let workload = workload::find(&table.workload, &table.rates_per_s).map_err(|e| e.to_string())?;
-    let rows: Vec<RowName> = table.rows.iter().map(|row| RowName::parse(row)).collect::<Result<_, _>>()?;
-    let wants_raw = options.systems.contains(&RowName::raw().system);
-    for (case, systems) in workload.cases.into_iter().filter(|(case, _)| table.wants(case)) {
-        let mut chosen: Vec<RowName> = rows.clone();
-        add_custom_systems(&mut chosen, &case, profile, options);
-        chosen.retain(|row| is_wanted(row, &case, options) && (systems.is_empty() || systems.contains(&row.system)));
-
-        let rounds = options.rounds.or(table.rounds).unwrap_or(profile.rounds);
-        let has_ceilings = profile.ceilings && has_ceilings(&case);
-        let has_subject = wants_raw || chosen.iter().any(|row| !row.is_raw());
-        let shows_disk_limit = case.kind == Kind::Sustained && has_subject && !options.has_baseline;
-        if has_ceilings {
-            keep_needed_ceilings(&mut chosen);
-        } else if !shows_disk_limit {
-            chosen.retain(|row| row.ceiling().is_none());
-        }
-
-        if options.has_baseline {
-            add_baseline(&mut chosen);
-        }
-        if options.has_control {
-            add_controls(&mut chosen);
-        }
-
-        let only_raw = wants_raw && has_ceilings;
-        if !chosen.is_empty() || only_raw {
-            if blocks.iter().any(|block| block.workload == workload.name && block.case.key() == case.key()) {
-                return Err(format!("workload {} is listed twice; put its rows into one block", workload.name));
-            }
-            blocks.push(Block { workload: workload.name.clone(), case, rows: chosen, rounds, has_ceilings });
-        }
-    }
-    Ok(())
-}
-
-/// Adds requested systems that the profile does not list, such as a newly added one, to every block that has Kafka.
-/// Only those with Kafka's protocol can use the light client, retention, compression and consumer groups.
-fn add_custom_systems(rows: &mut Vec<RowName>, case: &Case, profile: &Profile, options: &RunOptions) {
-    let model = rows.iter().find(|row| row.system == MODEL && row.variant.ends_with("tuned"));
-    let Some(model) = model.cloned() else { return };
-    for system in options.systems.iter().filter(|system| !profile.has(system)) {
-        let folder = Folder::read(options.systems_dir.as_deref(), system);
-        if folder.is_ok_and(|folder| folder.protocol == Some(Protocol::Kafka)) {
-            rows.push(RowName { system: system.clone(), ..model.clone() });
-        } else if case.retention_bytes.is_none() && !case.needs_kafka_protocol() {
-            rows.push(RowName { system: system.clone(), variant: "tuned".into(), ..model.clone() });
-        }
-    }
-}
-
-/// Returns true if the row can run on several nodes. Only drivers written in Rust can start a cluster.
-fn can_be_cluster(row: &RowName) -> bool {
-    let driver = registry::driver(&row.system);
-    driver.is_some_and(|driver| driver.deployment() == Deployment::Networked && driver.ceiling().is_none())
-}
-
-fn is_wanted(row: &RowName, case: &Case, options: &RunOptions) -> bool {
-    let systems = &options.systems;
-    let is_paired = options.has_baseline && has_baseline_row(row) && systems.iter().any(|name| name == "walrus");
-    let is_asked = systems.is_empty() || systems.contains(&row.system) || row.is_raw() || is_paired;
-    is_asked && (case.nodes == 1 || can_be_cluster(row))
 }
 
 /// Removes `raw` rows that are not needed. The embedded one runs before and after the block anyway, and the networked

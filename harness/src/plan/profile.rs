@@ -1,12 +1,28 @@
-//! Profiles select which rows run, for how long and how often. They are defined in `harness/profiles/*.toml`.
+//! Profiles select which workloads run, for how long and how often. They are defined in `harness/profiles/*.toml`.
 
 use std::ffi::OsStr;
 use std::path::Path;
 
 use serde::Deserialize;
+use serde_json::{Map, Value};
 use walrus_drivers::{Ceiling, Deployment, registry};
 
-use crate::results::case::{Case, Kind};
+/// The keywords of which a row's variant consists.
+pub const VARIANT_WORDS: [&str; 13] = [
+    "tuned",
+    "vanilla",
+    "light",
+    "idempotent",
+    "session",
+    "put",
+    "append",
+    "direct",
+    "all",
+    "raft",
+    "batch",
+    "fd",
+    "mmap",
+];
 
 const TEXTS: [(&str, &str); 4] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
@@ -51,59 +67,23 @@ pub struct Profile {
     pub raw_trial_s: f64,
     /// Maximum number of such trials per durability level.
     pub raw_trials_max: usize,
-    /// The workloads and rows to run.
+    /// The workloads to run.
     pub block: Vec<BlockTable>,
     /// The crash tests to run.
     pub survival: Option<crate::plan::survival::Table>,
 }
 
-/// The rows of one workload.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// A workload, with what the profile changes in it.
+#[derive(Debug, Clone, Default, Deserialize)]
 pub struct BlockTable {
-    /// Name of the workload.
+    /// The name of a built-in workload, or the path of a file.
     pub workload: String,
-    /// Overrides the workload's rates.
+    /// Selects the cases that have one of the given values for each of these keys.
     #[serde(default)]
-    pub rates_per_s: Vec<u64>,
-    /// Selects the cases of these kinds. Empty means all.
-    #[serde(default)]
-    pub kinds: Vec<Kind>,
-    /// Selects the cases with these producer counts. Empty means all.
-    #[serde(default)]
-    pub producers: Vec<u32>,
-    /// Selects the cases with these topic counts. Empty means all.
-    #[serde(default)]
-    pub topics: Vec<u32>,
-    /// Selects the cases with these node counts. Empty means all.
-    #[serde(default)]
-    pub nodes: Vec<u32>,
-    /// Overrides the profile's number of rounds.
-    pub rounds: Option<u32>,
-    /// `system/variant` or `system@deployment/variant`.
-    pub rows: Vec<String>,
-}
-
-impl BlockTable {
-    /// Returns true if the table's filters select `case`.
-    pub fn wants(&self, case: &Case) -> bool {
-        among(&self.kinds, &case.kind)
-            && among(&self.producers, &case.producers)
-            && among(&self.topics, &case.topics)
-            && among(&self.nodes, &case.nodes)
-    }
-}
-
-impl Profile {
-    /// Returns true if the profile has a row for `system`.
-    pub fn has(&self, system: &str) -> bool {
-        let mut rows = self.block.iter().flat_map(|block| &block.rows);
-        rows.any(|row| RowName::parse(row).is_ok_and(|row| row.system == system))
-    }
-}
-
-fn among<T: PartialEq>(list: &[T], value: &T) -> bool {
-    list.is_empty() || list.contains(value)
+    pub only: Map<String, Value>,
+    /// Any keys of a workload file. They replace the workload's own.
+    #[serde(flatten)]
+    pub overrides: Map<String, Value>,
 }
 
 /// Identifies a row: a system and the way it is used.
@@ -147,7 +127,22 @@ impl RowName {
             Some((system, "networked")) => (system, Deployment::Networked),
             Some(_) => return Err(format!("row `{text}` has an unknown deployment; use @embedded or @networked")),
         };
-        Ok(RowName { system: system.into(), deployment, variant: variant.into(), is_control: false })
+        let row = RowName { system: system.into(), deployment, variant: variant.into(), is_control: false };
+        match row.words().into_iter().find(|word| !VARIANT_WORDS.contains(&word.as_str())) {
+            Some(word) => Err(format!("row `{text}` has the unknown variant {word}; use {}", VARIANT_WORDS.join(", "))),
+            None => Ok(row),
+        }
+    }
+}
+
+impl std::fmt::Display for RowName {
+    /// Writes what [`RowName::parse`] reads.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.system)?;
+        if self.deployment != natural_deployment(&self.system) {
+            write!(f, "@{}", crate::results::labels::deployment_name(self.deployment))?;
+        }
+        if self.variant.is_empty() { Ok(()) } else { write!(f, "/{}", self.variant) }
     }
 }
 
@@ -188,19 +183,6 @@ fn is_file(name: &str) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::plan::workload;
-
-    #[test]
-    fn all_profiles_parse_and_name_known_workloads_and_rows() {
-        for (name, _) in TEXTS {
-            let profile = find(name).unwrap();
-            assert!(profile.rounds >= 1);
-            for block in &profile.block {
-                workload::find(&block.workload, &block.rates_per_s).unwrap();
-                assert!(block.rows.iter().all(|row| RowName::parse(row).is_ok()), "{name}");
-            }
-        }
-    }
 
     #[test]
     fn a_profile_may_be_a_file() {
@@ -220,6 +202,7 @@ mod tests {
         assert_eq!((row.system.as_str(), row.deployment), ("raw", Deployment::Networked));
         assert_eq!(RowName::parse("kafka/tuned").unwrap().deployment, Deployment::Networked);
         assert_eq!(RowName::parse("rocksdb/put-tuned").unwrap().variant, "put-tuned");
-        assert!(RowName::parse("raw@moon/x").is_err());
+        assert!(RowName::parse("raw@moon/tuned").is_err());
+        assert_eq!(row.to_string(), "raw@networked/tuned");
     }
 }

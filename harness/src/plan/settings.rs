@@ -11,6 +11,8 @@ use std::path::Path;
 use walrus_drivers::walrus::{BASELINE, Baseline};
 use walrus_drivers::{DriverError, Durability, folder};
 
+use super::profile::VARIANT_WORDS;
+
 /// Names of the tables that hold settings.
 const TABLES: [&str; 4] = ["vanilla", "tuned", "latency", "synced"];
 
@@ -50,7 +52,7 @@ fn apply_overrides(mut table: toml::Table, variant: &[String]) -> toml::Table {
     }
     // Drop the subtables for other variants.
     let of_load = ["cluster", "read", "survival", "compaction", "tiered", "queue", "single"];
-    for word in ["put", "append", "batch", "idempotent", "light", "fd", "mmap", "session"].into_iter().chain(of_load) {
+    for word in VARIANT_WORDS.into_iter().chain(of_load) {
         if table.get(word).is_some_and(toml::Value::is_table) {
             table.remove(word);
         }

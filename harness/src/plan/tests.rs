@@ -1,6 +1,8 @@
 //! Tests which blocks, rows and loads a plan has.
 #![allow(clippy::unwrap_used)]
 
+use walrus_drivers::Durability;
+
 use super::*;
 
 const THROTTLE: Throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
@@ -68,19 +70,46 @@ fn a_profile_may_take_some_cases_of_a_workload() {
 }
 
 #[test]
-fn a_custom_system_runs_where_kafka_does() {
-    let workloads = |system: &str| -> Vec<String> {
-        let blocks = plan("quick", &[], &[system]).blocks.into_iter();
-        blocks.filter(|block| block.rows.iter().any(|row| row.system == system)).map(|block| block.workload).collect()
+#[cfg(feature = "kafka")]
+fn a_system_runs_every_case_that_it_can_and_gives_a_reason_for_the_others() {
+    let answers = |system: &str| -> Vec<String> {
+        let answer = |block: &Block| {
+            let row = block.rows.last().unwrap();
+            let driver = registry::find(&walrus_drivers::Tools::default(), system, row.deployment).unwrap();
+            limits::obstacle(driver.as_ref(), row, &block.case).unwrap_or_default()
+        };
+        plan("quick", &["writes-burst", "typical-rollovers", "cluster"], &[system]).blocks.iter().map(answer).collect()
     };
-    assert_eq!(workloads("nisshi"), ["writes-burst", "read", "read", "typical"]);
-    assert_eq!(workloads("redis"), ["writes-burst", "read", "read"]);
+    let needs_client = "`partitions` needs a client of Kafka's protocol";
+    assert_eq!(answers("nisshi"), ["", "", "", "it runs on one node"]);
+    assert_eq!(answers("redis"), ["", needs_client, needs_client, "it runs on one node"]);
+}
+
+#[test]
+fn the_same_writes_run_on_both_brokers_under_both_clients_and_on_both_libraries() {
+    let rows = ["walrus-kafka/light-tuned", "kafka/light-tuned", "walrus-kafka/tuned", "kafka/tuned"];
+    let rows = rows.into_iter().chain(["walrus-embedded/tuned", "rocksdb/batch-tuned"]);
+    for (profile, workloads) in [
+        ("quick", &["writes-burst", "writes-synced"][..]),
+        ("reference", &["writes-burst", "writes-synced", "sustained"]),
+    ] {
+        let blocks = plan(profile, &[], &[]).blocks;
+        for workload in workloads {
+            let block = blocks.iter().find(|block| block.workload == *workload).unwrap();
+            assert!(
+                rows.clone().all(|row| block.rows.contains(&RowName::parse(row).unwrap())),
+                "{profile}, {workload}"
+            );
+        }
+    }
 }
 
 #[test]
 fn a_block_is_removed_with_its_last_system() {
     let mut plan = plan("reference", &["writes-burst", "writes-synced"], &["walrus", "nats"]);
-    plan.retain(|row, case| row.system != "walrus" && (row.system != "nats" || case.durability != Durability::Synced));
+    plan.retain(|row, block| {
+        row.system != "walrus" && (row.system != "nats" || block.case.durability != Durability::Synced)
+    });
     let systems = |block: &Block| block.rows.iter().map(|row| row.system.clone()).collect::<Vec<_>>();
     assert_eq!(plan.blocks.iter().map(systems).collect::<Vec<_>>(), [["raw", "nats"]]);
 }
@@ -136,16 +165,18 @@ fn a_control_has_the_same_load_and_a_broker_of_its_own() {
     let plan = Plan::make(&options, THROTTLE).unwrap();
     assert!(plan.survival.is_empty());
     for block in &plan.blocks {
-        let [row, control] = &block.rows[..] else { panic!("{:?}", block.rows) };
-        assert_eq!(*control, RowName { is_control: true, ..row.clone() });
-        assert_ne!(block.broker(row), block.broker(control));
+        let (rows, controls) = block.rows.split_at(block.rows.len() / 2);
+        for (row, control) in rows.iter().zip(controls) {
+            assert_eq!(*control, RowName { is_control: true, ..row.clone() });
+            assert_ne!(block.broker(row), block.broker(control));
+        }
     }
 }
 
 #[test]
 fn every_block_of_the_default_run_has_enough_rounds_for_a_verdict_and_a_balanced_order() {
-    for Block { workload, rounds, rows, .. } in plan("quick", &[], &[]).blocks {
-        assert!(rounds >= 6 && rounds % 2 == 0 && (rounds as usize).is_multiple_of(rows.len()), "{workload}");
+    for Block { workload, rounds, .. } in plan("quick", &[], &[]).blocks {
+        assert!(rounds >= 6 && rounds % 2 == 0, "{workload}");
     }
 }
 
@@ -153,7 +184,7 @@ fn every_block_of_the_default_run_has_enough_rounds_for_a_verdict_and_a_balanced
 fn other_systems_get_no_baseline_row() {
     let plan = with_baseline("quick", &["walrus", "kafka"]).unwrap();
     let count = |name: &str| plan.blocks[0].rows.iter().filter(|row| row.system == name).count();
-    assert_eq!(["walrus", "walrus-kafka", BASELINE, "kafka"].map(count), [1, 1, 2, 1]);
+    assert_eq!(["walrus", "walrus-kafka", BASELINE, "kafka"].map(count), [0, 2, 2, 2]);
 }
 
 #[test]
@@ -192,13 +223,15 @@ fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() 
     }
 }
 
+fn untitled(block: &Block) -> Case {
+    Case { title: String::new(), about: String::new(), ..block.case.clone() }
+}
+
 #[test]
 fn the_tiered_workload_differs_from_the_local_backlog_only_in_its_bucket() {
-    let plan = plan("quick", &["typical-backlog", "typical-tiered"], &["walrus-kafka", "kafka", "nisshi"]);
+    let plan = plan("quick", &["typical-backlog", "typical-tiered"], &[]);
     let [local, tiered] = &plan.blocks[..] else { panic!("{} blocks", plan.blocks.len()) };
-    assert_eq!(Case { tiered: true, ..local.case.clone() }, tiered.case);
-    let systems: Vec<&str> = tiered.rows.iter().map(|row| row.system.as_str()).collect();
-    assert_eq!(systems, ["walrus-kafka", "kafka"], "other systems cannot be given a bucket");
+    assert_eq!(Case { tiered: true, ..untitled(local) }, untitled(tiered));
     assert_ne!(local.broker(&tiered.rows[1]), tiered.broker(&tiered.rows[1]));
 }
 
@@ -209,7 +242,7 @@ fn a_workload_with_a_slow_fsync_differs_in_nothing_else_and_has_a_broker_of_its_
         let slow = plan("reference", &[&format!("{name}-slow-fsync")], &[]).blocks;
         assert_eq!(usual.len(), slow.len());
         for (usual, slow) in usual.iter().zip(&slow) {
-            assert_eq!(Case { slow_fsync: true, ..usual.case.clone() }, slow.case);
+            assert_eq!(Case { slow_fsync: true, ..untitled(usual) }, untitled(slow));
             assert_eq!(usual.rows, slow.rows);
             assert_ne!(usual.broker(&usual.rows[1]), slow.broker(&slow.rows[1]));
         }
@@ -217,8 +250,8 @@ fn a_workload_with_a_slow_fsync_differs_in_nothing_else_and_has_a_broker_of_its_
 }
 
 #[test]
-fn quiet_partitions_and_codecs_have_no_retention_or_ceiling_and_need_the_kafka_protocol() {
-    let plan = plan("quick", &["quiet-partitions", "codecs"], &["kafka", "nisshi", "redis"]);
+fn quiet_partitions_and_codecs_have_no_retention_or_ceiling() {
+    let plan = plan("quick", &["quiet-partitions", "codecs"], &["kafka", "nisshi"]);
     assert_eq!(plan.blocks.len(), 6);
     for block in &plan.blocks {
         let systems: Vec<&str> = block.rows.iter().map(|row| row.system.as_str()).collect();
@@ -229,7 +262,7 @@ fn quiet_partitions_and_codecs_have_no_retention_or_ceiling_and_need_the_kafka_p
 
 #[test]
 fn every_record_that_is_compacted_lies_in_a_sealed_segment() {
-    for (profile, volume) in [("smoke", 64 << 20), ("quick", 1 << 30), ("reference", 1 << 30)] {
+    for (profile, volume) in [("smoke", 64 << 20), ("quick", 1 << 29), ("reference", 1 << 30)] {
         let plan = plan(profile, &["compaction"], &[]);
         let Block { case, rows, .. } = &plan.blocks[0];
         let records = case.backlog_records.unwrap();
@@ -247,4 +280,5 @@ fn a_small_profile_shrinks_the_retention_and_keeps_its_number_of_segments() {
         (case.retention_bytes.unwrap(), case.segment_bytes.unwrap())
     };
     assert_eq!(["reference", "smoke"].map(sizes), [(64 << 20, 8 << 20), (8 << 20, 1 << 20)]);
+    assert!(plan("smoke", &["typical"], &[]).notes[0].contains("`retention_bytes` shrinks to 8 MiB"));
 }

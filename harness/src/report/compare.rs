@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use super::{provenance, text, view};
-use crate::results::case::Kind;
+use crate::results::case::{Case, Kind};
 use crate::results::measure::Measure;
 use crate::results::verdict::Ratio;
 use crate::results::{Results, RowGroup, RowKey, labels};
@@ -49,14 +49,19 @@ pub struct Comparison {
 pub fn compare(before: &Results, after: &Results) -> Comparison {
     let old = before.groups();
     let new = after.groups();
-    let by_key: HashMap<&RowKey, &RowGroup<'_>> = new.iter().map(|g| (&g.key, g)).collect();
-    let is_new = |g: &RowGroup<'_>| by_key.contains_key(&g.key);
-    let name = |g: &RowGroup<'_>| format!("{}: {}", work(&g.key), labels::row_name(&g.key));
+    // A profile may run only some values of a sweep, which changes nothing but the names.
+    let identity = |group: &RowGroup<'_>| RowKey {
+        case: Case { varies: String::new(), ..group.key.case.clone() },
+        ..group.key.clone()
+    };
+    let by_key: HashMap<RowKey, &RowGroup<'_>> = new.iter().map(|g| (identity(g), g)).collect();
+    let is_new = |g: &RowGroup<'_>| by_key.contains_key(&identity(g));
+    let name = |g: &RowGroup<'_>| format!("{}: {}", labels::case_name(&g.key), labels::row_name(&g.key));
     Comparison {
         warnings: warnings(before, after),
-        rows: old.iter().filter_map(|g| Some(differences(g, by_key.get(&g.key).copied()?))).flatten().collect(),
+        rows: old.iter().filter_map(|g| Some(differences(g, by_key.get(&identity(g)).copied()?))).flatten().collect(),
         only_before: old.iter().filter(|g| !is_new(g)).map(name).collect(),
-        only_after: new.iter().filter(|g| !old.iter().any(|o| o.key == g.key)).map(name).collect(),
+        only_after: new.iter().filter(|g| !old.iter().any(|o| identity(o) == identity(g))).map(name).collect(),
     }
 }
 
@@ -73,7 +78,7 @@ fn differences(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference> {
             _ => "",
         };
         Some(Difference {
-            work: work(key) + what,
+            work: labels::case_name(key) + what,
             system: labels::row_name(key),
             measure,
             before: old.spread.median,
@@ -91,12 +96,6 @@ fn in_rounds_of<'a>(group: &RowGroup<'a>, other: &RowGroup<'_>) -> RowGroup<'a> 
     let mut common = group.clone();
     common.rows.retain(|row| other.rows.iter().any(|partner| partner.round == row.round));
     if common.rows.is_empty() { group.clone() } else { common }
-}
-
-/// Describes a case briefly: `scaling p64-t10-b1024 networked page-cache`.
-fn work(key: &RowKey) -> String {
-    let deployment = labels::deployment_name(key.deployment);
-    format!("{} {} {deployment} {}", key.workload, key.case.key(), labels::durability_name(key.case.durability))
 }
 
 /// Labels and `env.json` paths of the machine properties that should match between two runs.

@@ -4,6 +4,7 @@ use walrus_drivers::{Ceiling, Client, Deployment};
 
 use super::line::Line;
 use super::scorecard::Scorecard;
+use super::sweep::Sweep;
 use super::view::{self, View};
 use crate::chart::overview::{Overview, Row};
 use crate::chart::{Bar, Figure, Plot, Section, Series, Strip};
@@ -19,6 +20,8 @@ use crate::results::{RowGroup, RowKey, labels};
 #[derive(Debug, Default)]
 pub struct Figures {
     pub first: Option<Figure>,
+    /// The main curve of each featured sweep. The other curves are in the tabs.
+    pub sweeps: Vec<Figure>,
     pub throughput: Vec<Figure>,
     pub latency: Vec<Figure>,
     pub cost: Vec<Figure>,
@@ -28,6 +31,14 @@ pub struct Figures {
 impl Figures {
     pub fn of(view: &View<'_>) -> Self {
         let mut all = Self { first: first(view), ..Self::default() };
+        for sweep in Sweep::all(view) {
+            for (index, measure) in sweep.measures().into_iter().enumerate() {
+                let place =
+                    if index == 0 && sweep.is_featured { &mut all.sweeps } else { all.tab(measure, index == 0) };
+                place.extend(sweep.figure(view, measure));
+            }
+        }
+
         let mut cases: Vec<&RowKey> = view.cases.iter().collect();
         cases.sort_by_key(|key| match key.case.kind {
             Kind::Sustained => 0,
@@ -38,17 +49,11 @@ impl Figures {
         for case in cases {
             for measure in Measure::all_of_case(case) {
                 let is_first = measure == Measure::of_case(case);
-                let tab = match measure {
-                    Measure::GapMs if is_first => &mut all.failures,
-                    Measure::GapMs | Measure::P99Us | Measure::QuietP99Us => &mut all.latency,
-                    _ if measure.is_cpu() || measure.is_size() => &mut all.cost,
-                    _ => &mut all.throughput,
-                };
                 let mut groups = view.systems(case);
                 if is_first && measure.better() == Better::Higher {
                     groups.extend(ceilings(view, case));
                 }
-                tab.extend(figure(view, case, &groups, measure).map(|figure| match measure {
+                all.tab(measure, is_first).extend(figure(view, case, &groups, measure).map(|figure| match measure {
                     Measure::P99Us => with_percentiles(figure, view, case),
                     _ if is_first => with_timeline(figure, view, case),
                     _ => figure,
@@ -59,14 +64,31 @@ impl Figures {
         all
     }
 
+    /// Returns the tab of a measure. `is_first` is true if the case is judged by it.
+    fn tab(&mut self, measure: Measure, is_first: bool) -> &mut Vec<Figure> {
+        match measure {
+            Measure::GapMs if is_first => &mut self.failures,
+            Measure::GapMs | Measure::P99Us | Measure::QuietP99Us => &mut self.latency,
+            _ if measure.is_cpu() || measure.is_size() => &mut self.cost,
+            _ => &mut self.throughput,
+        }
+    }
+
+    /// Returns the charts that open the report: the burst and the sweeps, or else the chart of the first case.
+    pub fn main(&self) -> Vec<&Figure> {
+        let count = (usize::from(self.first.is_some()) + self.sweeps.len()).max(1);
+        self.iter().take(count).collect()
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = &Figure> {
-        self.first.iter().chain(&self.throughput).chain(&self.latency).chain(&self.cost).chain(&self.failures)
+        let tabs = [&self.sweeps, &self.throughput, &self.latency, &self.cost, &self.failures];
+        self.first.iter().chain(tabs.into_iter().flatten())
     }
 }
 
-/// Returns the first chart: the burst, with one bar for each main system and client.
+/// Returns the first chart: the first burst that is no part of a sweep, with one bar for each main system and client.
 pub fn first(view: &View<'_>) -> Option<Figure> {
-    let case = view.cases.iter().find(|case| case.workload == "writes-burst")?;
+    let case = view.cases.iter().find(|key| key.case.kind == Kind::Burst && key.case.varies.is_empty())?;
     let mut groups = view.systems(case);
     if groups.iter().any(|group| view.is_main(&group.key.system) && labels::rank(&group.key.system).0 > 0) {
         groups.retain(|group| view.is_main(&group.key.system) && group.key.client != Client::Java);
@@ -80,9 +102,9 @@ pub fn first(view: &View<'_>) -> Option<Figure> {
     });
     let mut figure = figure(view, case, &groups, Measure::RecordsPerS)?;
     figure.title = "Writes per second".to_owned();
-    let replicas: String = labels::conditions(case).map(|words| format!(", {words}")).collect();
+    let replicas: String = labels::conditions(&case.case).map(|(_, words)| format!(", {words}")).collect();
     let about = "A burst that fits in the page cache. Every acknowledged record was read back.";
-    figure.subtitle = format!("{about}\n{}{replicas}. {}", labels::load(&case.case), marks(&groups));
+    figure.subtitle = format!("{about}\n{}{replicas}. {}", labels::load(&case.case, ""), marks(&groups));
     figure.subtitle += &notes(&groups, Measure::RecordsPerS);
     Some(figure)
 }
@@ -104,7 +126,7 @@ pub fn headlines(card: &Scorecard) -> Option<Overview> {
 fn ratios<'l>(card: &Scorecard, groups: impl Iterator<Item = (&'static str, Vec<&'l Line>)>) -> Option<Overview> {
     let row = |line: &&Line| Row {
         label: line.label.clone(),
-        note: line.note.clone(),
+        note: line.remark(),
         values: [line.brief(0), line.brief(1)],
         ratio: line.ratio,
     };
@@ -117,13 +139,13 @@ fn ratios<'l>(card: &Scorecard, groups: impl Iterator<Item = (&'static str, Vec<
 }
 
 /// Returns a further line of a subtitle with what differs between the systems, or an empty string.
-fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> String {
+pub(super) fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> String {
     let notes = view::notes(groups, measure);
     if notes.is_empty() { String::new() } else { format!("\nNote: {}.", notes.join("; ")) }
 }
 
 /// Explains the bars and the lines across them.
-fn marks(groups: &[&RowGroup<'_>]) -> String {
+pub(super) fn marks(groups: &[&RowGroup<'_>]) -> String {
     let has_range = groups.iter().any(|group| group.rows.len() > 1);
     if has_range { format!("Median and range of {}.", view::rounds(groups)) } else { "One run.".to_owned() }
 }
@@ -152,8 +174,8 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
     let length = groups.iter().map(|group| group.rows[0].duration_s.round()).fold(0.0, f64::max);
     let length = if case.case.kind.has_rate() { format!(", for {}", seconds(length)) } else { String::new() };
     let better = if measure.better() == Better::Higher { "Higher" } else { "Lower" };
-    let about = labels::workload(&case.workload).1;
-    let load = labels::load(&groups.first()?.key.case);
+    let about = &case.case.about;
+    let load = labels::load(&groups.first()?.key.case, "");
     let rounds = marks(&groups);
     (!sections.is_empty()).then(|| Figure {
         title: view::title(case, measure),
@@ -199,12 +221,11 @@ fn section(view: &View<'_>, groups: &[&RowGroup<'_>], client: Option<Client>, me
     (!bars.is_empty()).then_some(Section { title, bars, ratio })
 }
 
-fn series(view: &View<'_>, key: &RowKey, points: Vec<(f64, f64)>) -> Series {
-    let client = Some(key.client).filter(|client| *client != Client::Own && key.ceiling.is_none());
-    let parts = [labels::column_name(key), client.map_or("", labels::client_name), &labels::variant_name(key)];
+pub(super) fn series(view: &View<'_>, key: &RowKey, points: Vec<(f64, f64)>) -> Series {
+    let parts = [labels::client_name(key.client), &labels::variant_name(key)];
     let parts: Vec<&str> =
         parts.iter().flat_map(|part| part.split(", ")).filter(|part| !["", "tuned"].contains(part)).collect();
-    Series { name: parts.join(", "), tone: view.row_tone(key), points }
+    Series { name: format!("{} ({})", labels::column_name(key), parts.join(", ")), tone: view.row_tone(key), points }
 }
 
 /// Adds the timelines of the rows that record their longest gap.

@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 
 use super::line::Line;
 use super::scorecard::Scorecard;
+use super::sweep::Sweep;
 use super::view::View;
 use crate::results::csv::Twin;
 use crate::results::flags::Flag;
@@ -14,23 +15,29 @@ use crate::results::stats::Spread;
 use crate::results::verdict::Verdict;
 use crate::results::{Results, RowGroup, RowKey};
 
-/// The number of wins that the first sentence names.
+/// The number of wins that the summary names.
 const WINS_NAMED: usize = 3;
 /// A caveat that applies to more cases than this names only their workloads.
 const CASES_NAMED: usize = 3;
-/// Below this factor, two medians can contradict the verdict if the machine's speed has drifted between the rounds.
-const SMALL_FACTOR: f64 = 1.5;
+/// Without a verdict, a smaller factor is left to the scorecard.
+const NOTABLE_FACTOR: f64 = 1.05;
 /// Less stolen CPU time than this percentage is not worth a mention.
 const STEAL_MENTIONED_PCT: f64 = 2.0;
 
-/// Says where the first column wins most, where it loses, and what is odd about the machine. For a system against
-/// itself, the number of verdicts replaces the wins and losses.
+/// Returns the paragraphs of the summary: where the first column wins most, where it loses, the same for the embedded
+/// systems, the rates that the systems hold, and what is odd about the machine. For a system against itself, the number
+/// of verdicts replaces the wins and losses.
 pub fn sentences(view: &View<'_>, card: &Scorecard) -> Vec<String> {
     let mut sentences = match view.twin {
         Some(Twin::Control) => vec![false_verdicts(view, card)],
-        _ if card.compared().next().is_some() => vec![wins(card), losses(card)],
-        _ => Vec::new(),
+        _ => [comparison(card, WINS_NAMED), comparison(&Scorecard::of_embedded(view), 1)].concat(),
     };
+
+    let sweeps = Sweep::all(view);
+    for sweep in sweeps.iter().filter(|sweep| sweep.is_featured) {
+        let prefix = if sweeps.len() > 1 { format!("{}: ", sweep.name()) } else { String::new() };
+        sentences.extend(sweep.rates_held(view).into_iter().map(|sentence| format!("{prefix}{sentence}")));
+    }
     sentences.push(machine(view.results));
     sentences
 }
@@ -48,62 +55,68 @@ fn false_verdicts(view: &View<'_>, card: &Scorecard) -> String {
     )
 }
 
-/// Returns the lines in which the first column has this lead: those with a verdict, and those without.
-fn with_lead(card: &Scorecard, lead: Ordering) -> (Vec<&Line>, Vec<&Line>) {
-    let lines = card.lines.iter().filter(|line| line.ratio.is_some_and(|ratio| ratio.lead() == lead));
-    lines.partition(|line| line.verdict().is_some())
-}
+/// Returns a sentence for each of the largest wins, and for the largest loss of each category.
+fn comparison(card: &Scorecard, wins_named: usize) -> Vec<String> {
+    let Some(main) = card.compared().next() else { return Vec::new() };
+    let [first, second] = [0, 1].map(|column| &card.columns[column].name);
 
-fn wins(card: &Scorecard) -> String {
-    let name = &card.columns[0].name;
-    let total = count(card.compared().count(), "line");
-    let (better, ahead) = with_lead(card, Ordering::Greater);
-    let named = |lines: &[&Line]| {
-        // The main lines are what most users do, so a larger win in a special case does not displace them.
-        let main: Vec<&Line> = lines.iter().copied().filter(|line| line.is_main).collect();
-        let mut lines = largest_by_category(if main.is_empty() { lines } else { &main });
-        lines.sort_by(|a, b| b.factor().total_cmp(&a.factor()));
-        lines.truncate(WINS_NAMED);
-        examples(&lines)
-    };
-    match (better.len(), ahead.len()) {
-        (0, 0) => format!("{name} was not found better in any of {total}."),
-        (0, few) => {
-            format!("{name} is ahead in {few} of {total}, in too few runs for a verdict, notably {}.", named(&ahead))
+    let mut wins = with_lead(card, Ordering::Greater);
+    // The main lines are what most users do, so a larger win in a special case does not displace them.
+    if wins.iter().any(|line| line.is_main) {
+        wins.retain(|line| line.is_main);
+    }
+    let mut wins = largest_by_category(&wins);
+    wins.sort_by_key(|line| line.verdict().is_none());
+    wins.truncate(wins_named);
+    let losses = largest_by_category(&with_lead(card, Ordering::Less));
+
+    let mut sentences: Vec<String> = wins.iter().chain(&losses).map(|line| sentence(first, second, line)).collect();
+    match (wins.is_empty(), losses.is_empty()) {
+        (true, true) => {
+            let values = format!("{} against {}", main.brief(0), main.brief(1));
+            sentences
+                .push(format!("No difference between {first} and {second} was found in “{}”: {values}.", main.label));
         }
-        (wins, _) => format!("{name} is better in {wins} of {total}, notably {}.", named(&better)),
+        (true, false) => sentences.insert(0, format!("{first} was not found better than {second} in anything.")),
+        (false, true) => sentences.push(format!("{first} was not found worse than {second} in anything.")),
+        (false, false) => {}
     }
+    sentences
 }
 
-fn losses(card: &Scorecard) -> String {
-    let (worse, behind) = with_lead(card, Ordering::Less);
-    let named = |lines: &[&Line]| format!("{}, notably {}", lines.len(), examples(&largest_by_category(lines)));
-    match (worse.len(), behind.len()) {
-        (0, 0) => "It was not found worse in any.".to_owned(),
-        (_, 0) => format!("It is worse in {}.", named(&worse)),
-        (0, _) => format!("Without a verdict, it is behind in {}.", named(&behind)),
-        _ => format!("It is worse in {}, and without a verdict behind in {}.", named(&worse), named(&behind)),
-    }
+/// Returns the lines in which the first column has this lead.
+fn with_lead(card: &Scorecard, lead: Ordering) -> Vec<&Line> {
+    let is_notable = |line: &&Line| line.verdict().is_some() || line.factor() >= NOTABLE_FACTOR;
+    card.lines.iter().filter(|line| line.ratio.is_some_and(|ratio| ratio.lead() == lead)).filter(is_notable).collect()
 }
 
+fn sentence(first: &str, second: &str, line: &Line) -> String {
+    let relation = match (line.verdict(), line.is_loss()) {
+        (Some(verdict), _) => format!("{verdict} than"),
+        (None, false) => "ahead of".to_owned(),
+        (None, true) => "behind".to_owned(),
+    };
+    let caution = if line.verdict().is_none() { ", without a verdict" } else { "" };
+    // Sizes can differ a hundredfold because of a setting, which would mislead without the note.
+    let note = if line.is_size() && !line.note.is_empty() { format!(" {}.", line.note) } else { String::new() };
+    format!(
+        "{first} is {relation} {second} in “{}”: {} against {}{caution}.{note}",
+        line.label,
+        line.brief(0),
+        line.brief(1)
+    )
+}
+
+/// Returns the largest line of each category, preferably one with a verdict.
 fn largest_by_category<'l>(lines: &[&'l Line]) -> Vec<&'l Line> {
     let mut lines = lines.to_vec();
-    lines.sort_by(|a, b| a.category().cmp(&b.category()).then(b.factor().total_cmp(&a.factor())));
+    lines.sort_by(|a, b| {
+        (a.category(), a.verdict().is_none())
+            .cmp(&(b.category(), b.verdict().is_none()))
+            .then(b.factor().total_cmp(&a.factor()))
+    });
     lines.dedup_by_key(|line| line.category());
     lines
-}
-
-/// Names lines with both of their values, or with their factor if it is small.
-fn examples(lines: &[&Line]) -> String {
-    let example = |line: &&Line| {
-        if line.verdict().is_some() && line.factor() < SMALL_FACTOR {
-            return format!("“{}” (by a factor of {:.2})", line.label, line.factor());
-        }
-        // Sizes can differ a hundredfold because of a setting, which would mislead without the note.
-        let note = if line.is_size() && !line.note.is_empty() { format!("; {}", line.note) } else { String::new() };
-        format!("“{}” ({} against {}{note})", line.label, line.brief(0), line.brief(1))
-    };
-    list(&lines.iter().map(example).collect::<Vec<_>>())
 }
 
 fn machine(results: &Results) -> String {

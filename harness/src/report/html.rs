@@ -51,8 +51,8 @@ pub fn table(label: &str, heads: &[&str], rows: &[Vec<String>]) -> Markup {
     }
 }
 
-/// Renders the result of a run: the sentences, the chart of everything, the caveats, `first` and the scorecard.
-pub fn result(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup {
+/// Renders the result of a run: the sentences, the chart of everything, the caveats, `figures` and the scorecard.
+pub fn result(view: &View<'_>, card: &Scorecard, figures: &[&Figure]) -> Markup {
     let (main, others) = card.split();
     html! {
         div.lead { @for sentence in findings::sentences(view, card) { p { (sentence) } "\n" } }
@@ -65,7 +65,7 @@ pub fn result(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Mark
             }
         }
         ul.caveats { @for caveat in findings::caveats(view, card) { li { (caveat) } "\n" } }
-        @if let Some(first) = first { (figure(first)) }
+        @for one in figures { (figure(one)) }
         (scorecard("Scorecard", &main))
         (folded(&others, &Scorecard::of_embedded(view)))
     }

@@ -44,6 +44,8 @@ pub struct Line {
     pub label: String,
     /// The conditions: client, load and rounds.
     pub about: String,
+    /// The client that drove all systems, or nothing if they differ.
+    pub client: String,
     /// What differs between the systems, such as a guarantee. It is shown wherever the label is, and may be empty.
     pub note: String,
     pub better: Better,
@@ -68,11 +70,13 @@ impl Line {
         let cells: Vec<Option<Reading>> = chosen.iter().map(|group| view::read((*group)?, measure)).collect();
 
         let length = first.spread(|row| Some(row.duration_s)).map(|length| seconds(length.median.round()));
-        let conditions: Vec<String> = labels::conditions(&case).filter(|words| !label.contains(words)).collect();
+        let conditions: Vec<String> =
+            labels::conditions(&case.case).map(|(_, words)| words).filter(|words| !label.contains(words)).collect();
+        let client = if is_like { client_name(&first.key) } else { String::new() };
         let about = [
             // Several workloads can supply a main line at a fixed rate, and its label does not say which one did.
             (kind.is_end_to_end() && !label.starts_with(&labels::case_title(&case))).then(|| case.workload.clone()),
-            is_like.then(|| client_name(&first.key)),
+            is_like.then(|| client.clone()),
             Some(conditions.join(", ")).filter(|words| !words.is_empty()),
             length.filter(|_| {
                 let shows_length = matches!(measure, Measure::RecordsPerS | Measure::UncompressedMbPerS);
@@ -89,6 +93,7 @@ impl Line {
         cells.iter().any(Option::is_some).then(|| Self {
             label: label.to_owned(),
             about: about.into_iter().flatten().collect::<Vec<_>>().join(", "),
+            client,
             note: notes.join("; "),
             better: measure.better(),
             ratio: ratio(&cells, measure.better()),
@@ -103,6 +108,7 @@ impl Line {
         Self {
             label: label.into(),
             about: about.into(),
+            client: "each system's own client".into(),
             note: note.into(),
             better: Better::Lower,
             ratio: ratio(&cells, Better::Lower),
@@ -164,6 +170,12 @@ impl Line {
         if self.note.is_empty() { self.about.clone() } else { format!("{}; {}", self.about, self.note) }
     }
 
+    /// Returns what has to accompany the label where there is no room for the conditions: the client and the note.
+    pub fn remark(&self) -> String {
+        let client = if self.label.contains(&self.client) { "" } else { &self.client };
+        [client, &self.note].into_iter().filter(|words| !words.is_empty()).collect::<Vec<_>>().join("; ")
+    }
+
     /// Formats the value of a column where space is short.
     pub fn brief(&self, column: usize) -> String {
         match (&self.cells[column], &self.source) {
@@ -185,12 +197,11 @@ pub fn largest<'l>(lines: impl Iterator<Item = &'l Line>) -> Option<&'l Line> {
     lines.max_by(|a, b| a.factor().total_cmp(&b.factor()))
 }
 
-/// Names the client of a row. A system's own protocol can be used in several ways, which only the variant tells apart.
+/// Names the client of a row, with its variant if that uses the client in a special way.
 pub fn client_name(key: &RowKey) -> String {
-    match key.client {
-        Client::Own => labels::variant_name(key),
-        client => labels::client_name(client).to_owned(),
-    }
+    let client = labels::client_name(key.client);
+    let is_special = key.client == Client::Own || key.has("idempotent") || key.has("vanilla");
+    if is_special { format!("{client}, {}", labels::variant_name(key)) } else { client.to_owned() }
 }
 
 fn ratio(cells: &[Option<Reading>], better: Better) -> Option<Ratio> {

@@ -36,7 +36,7 @@ fn section(run: &Results) -> Markup {
         h2 { (card.title()) }
         p.muted { (super::machine_line(&view)) }
         p { @for (id, words) in super::notices(run) { span.badge.(id) { (words) } " " } }
-        (result(&view, &card, figures::first(&view).as_ref()))
+        (result(&view, &card, &Vec::from_iter(&figures::first(&view))))
         details { summary { "Versions and licences" } (provenance::systems(&run.env)) }
     } }
 }

@@ -18,6 +18,7 @@ pub mod published;
 pub mod scale;
 mod scorecard;
 mod survival;
+mod sweep;
 mod text;
 mod view;
 
@@ -38,9 +39,8 @@ pub const PAGE_FILE: &str = "index.html";
 /// File name of the summary for code hosts, which do not render HTML.
 const SUMMARY_FILE: &str = "summary.md";
 /// Explains the column of ratios.
-const METHOD: &str = "Values are medians. A ratio is estimated from the ratios within each round, so it can differ \
-    from the quotient of the medians. Six or more rounds give a 95% interval, and a line is better or worse if \
-    that excludes 1.";
+const METHOD: &str = "Values are medians, and a ratio is their quotient. Six or more rounds give a 95% interval from the \
+    ratios within each round, and a line is better or worse if that excludes 1.";
 
 /// Writes the charts, the summary and the page of a results directory. Returns the files written.
 pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
@@ -59,9 +59,10 @@ pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
     Ok(files)
 }
 
-/// Returns the first chart for a terminal, or an empty string if the run has no burst.
+/// Returns the first chart with bars for a terminal, or an empty string if the run has none.
 pub fn first_chart(dir: &Path) -> Result<String, ReportError> {
-    Ok(figures::first(&View::of(&Results::load(dir)?)).as_ref().map(text::bars).unwrap_or_default())
+    let figures = Figures::of(&View::of(&Results::load(dir)?));
+    Ok(figures.iter().find(|figure| !figure.sections.is_empty()).map(text::bars).unwrap_or_default())
 }
 
 /// Returns the text with which a run ends in the terminal.
@@ -126,12 +127,13 @@ fn summary(view: &View<'_>) -> String {
         Some(findings::sentences(view, &card).join("\n\n")),
         figures::overview(&card).map(|overview| image(&overview.title, chart::OVERVIEW)),
         Some(findings::caveats(view, &card).iter().map(|caveat| format!("- {caveat}\n")).collect()),
-        figures::first(view).map(|first| image(&first.title, chart::FIRST)),
+        Some(Figures::of(view).main().iter().map(|figure| image(&figure.title, &figure.stem()) + "\n\n").collect()),
         Some(text::markdown(&card)),
         Some(text::markdown(&Scorecard::of_embedded(view))),
         card.ratio_name().map(|_| METHOD.to_owned()),
         card.not_measured(),
         Some(problems.map(|problem| format!("- {problem}\n")).collect()),
+        results.env["repeat"].as_str().map(|command| format!("To repeat this run: `{command}`")),
         Some(format!("The full report is [{PAGE_FILE}]({PAGE_FILE}).\n")),
     ];
     let paragraphs: Vec<&str> =

@@ -24,7 +24,7 @@ pub fn page(view: &View<'_>, figures: &Figures) -> String {
     let card = Scorecard::of(view);
     let crashes = html! { @if !results.survival.is_empty() { (survival::crashes(&results.survival)) } };
     let tabs = [
-        ("overview", "Overview", overview(view, &card, figures.first.as_ref().or(figures.throughput.first()))),
+        ("overview", "Overview", overview(view, &card, &figures.main())),
         ("throughput", "Throughput", charts(&figures.throughput)),
         ("latency", "Latency", charts(&figures.latency)),
         ("cost", "Cost", cost(view, &figures.cost)),
@@ -46,10 +46,10 @@ pub fn page(view: &View<'_>, figures: &Figures) -> String {
     document(&card.title(), &main)
 }
 
-fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup {
+fn overview(view: &View<'_>, card: &Scorecard, figures: &[&Figure]) -> Markup {
     html! {
         p { @for (id, words) in super::notices(view.results) { a.badge.(id) href={ "#" (id) } { (words) } " " } }
-        (result(view, card, first))
+        (result(view, card, figures))
         p.muted {
             @if card.ratio_name().is_some() { (super::METHOD) " " }
             @if card.lines.iter().any(|line| line.about.contains(labels::client_name(Client::Light))) {
@@ -57,6 +57,7 @@ fn overview(view: &View<'_>, card: &Scorecard, first: Option<&Figure>) -> Markup
             }
             (card.not_measured().unwrap_or_default())
         }
+        @if let Some(command) = view.results.env["repeat"].as_str() { p.muted { "To repeat this run: " code { (command) } } }
     }
 }
 

@@ -24,11 +24,11 @@ use crate::results::{ReportError, Results, RowKey, labels};
 /// The subdirectory of the results directory that holds the published runs.
 const MACHINES: &str = "machines";
 /// Version of the file format.
-const FORMAT: u64 = 2;
+const FORMAT: u64 = 3;
 /// The keys of `env.json` that a reader needs to judge a run.
 const WANTED: [&str; 6] = ["started_utc", "command_line", "machine", "filesystem", "versions", "settings"];
 /// Command-line options whose value is a local path or a private address.
-const PATHS: [&str; 5] = ["--out", "--bench-dir", "--settings", "--baseline", "--bootstrap"];
+const PATHS: [&str; 6] = ["--workload", "--out", "--bench-dir", "--settings", "--baseline", "--bootstrap"];
 
 /// An error while publishing a run or validating a published one.
 #[derive(Debug, thiserror::Error)]
@@ -93,6 +93,7 @@ fn without_paths(mut env: Value) -> Value {
     }
     if let Some(env) = env.as_object_mut() {
         env.remove("continued");
+        env.remove("repeat");
     }
     env
 }
@@ -173,7 +174,7 @@ fn lacks_control(crashes: &[SurvivalRow]) -> bool {
     losses(Event::PowerCut).any(|pct| pct == 0.0) && !losses(Event::LyingDisk).any(|pct| pct > 0.0)
 }
 
-/// Returns a problem for each system, durability and node count of which no run was verified after SIGKILL. One run is
+/// Returns a problem for each system and node count of which no run was verified after SIGKILL. One run is
 /// enough, because a warm broker stays up between rows. Failover rows are exempt, because every round kills a leader.
 fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
     let mut killed = BTreeMap::new();
@@ -183,7 +184,7 @@ fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
     for row in counted.filter(|row| row.case.kind != Kind::Failover) {
         // The rows of all Kafka clients can share a broker.
         let broker = (labels::system_name(&row.system), row.deployment, row.client == Client::Own);
-        let entry = killed.entry((broker, row.case.durability, row.case.nodes)).or_insert((row, false));
+        let entry = killed.entry((broker, row.case.nodes)).or_insert((row, false));
         // Rows that violated their guarantees are already excluded and have an error.
         entry.1 |= row.flags.has(Flag::Killed) || row.is_disproved();
     }

@@ -11,7 +11,7 @@
 
 use std::collections::HashSet;
 
-use walrus_drivers::{Client, Deployment};
+use walrus_drivers::Deployment;
 
 use super::line::{self, Line};
 use super::survival;
@@ -27,8 +27,8 @@ use crate::results::{RowGroup, RowKey, labels};
 const COLUMNS_MAX: usize = 4;
 /// Up to this many lines, the overview has all of them.
 const OVERVIEW_LINES: usize = 20;
-/// The workloads that can supply a line at a fixed rate, in order of preference.
-const FIXED_RATE: &[&str] = &["typical", "latency"];
+/// The titles of the cases that can supply a line at a fixed rate, in order of preference.
+const FIXED_RATE: &[&str] = &["Typical workload", "Frequent rollovers", "Fixed rate"];
 /// The README shows this many losses in speed.
 const LOSSES_MAX: usize = 3;
 /// The README's first lines. They are fixed, so that a line stays when Walrus loses it.
@@ -41,22 +41,23 @@ const HEADLINES: [&str; 6] = [
     "Restart after a crash",
 ];
 
-/// A line's label, the workloads that can supply it, the kind of case, and the measure.
-type Source = (&'static str, &'static [&'static str], Kind, Measure);
+/// A line's label, the titles of the cases that can supply it, and the measure.
+type Source = (&'static str, &'static [&'static str], Measure);
 
 /// The lines that come first, and that the overview does not fold. Those of the crash tests follow them.
-const MAIN: [Source; 11] = [
-    ("Burst writes", &["writes-burst"], Kind::Burst, Measure::RecordsPerS),
-    ("Sustained writes", &["sustained"], Kind::Sustained, Measure::RecordsPerS),
-    ("Typical workload at full speed", &["typical"], Kind::Saturation, Measure::RecordsPerS),
-    ("Replicated burst", &["cluster"], Kind::Burst, Measure::RecordsPerS),
-    ("Reads from the page cache", &["read"], Kind::ReadWarm, Measure::RecordsPerS),
-    ("Reads from the disk", &["read"], Kind::ReadCold, Measure::RecordsPerS),
-    ("End-to-end p99 latency", FIXED_RATE, Kind::Tail, Measure::P99Us),
-    ("Longest gap at full speed", &["sustained"], Kind::Sustained, Measure::GapMs),
-    ("Broker CPU at a fixed rate", FIXED_RATE, Kind::Tail, Measure::ServerCores),
-    ("Peak memory", FIXED_RATE, Kind::Tail, Measure::MemoryMb),
-    ("Failover time", &["failover"], Kind::Failover, Measure::GapMs),
+const MAIN: [Source; 12] = [
+    ("Burst writes", &["Burst writes"], Measure::RecordsPerS),
+    ("Sustained writes", &["Sustained writes"], Measure::RecordsPerS),
+    ("Writes with an fsync each", &["Writes with an fsync each"], Measure::RecordsPerS),
+    ("Typical workload at full speed", &["Typical workload at full speed"], Measure::RecordsPerS),
+    ("Replicated burst", &["Replicated burst"], Measure::RecordsPerS),
+    ("Reads from the page cache", &["Reads from the page cache"], Measure::RecordsPerS),
+    ("Reads from the disk", &["Reads from the disk"], Measure::RecordsPerS),
+    ("End-to-end p99 latency", FIXED_RATE, Measure::P99Us),
+    ("Longest gap at full speed", &["Sustained writes"], Measure::GapMs),
+    ("Broker CPU at a fixed rate", FIXED_RATE, Measure::ServerCores),
+    ("Peak memory", FIXED_RATE, Measure::MemoryMb),
+    ("Failover time", &["Failover"], Measure::GapMs),
 ];
 
 /// The row that each column contributes to a line.
@@ -94,10 +95,11 @@ impl Scorecard {
     /// Builds the scorecard: the main lines, the other losses, and then the rest.
     pub fn of(view: &View<'_>) -> Self {
         let mut card = Self::empty(view);
-        for (label, workloads, kind, measure) in MAIN {
-            let of_workload = |workload: &&str| {
+        for (label, titles, measure) in MAIN {
+            let of_title = |title: &&str| {
+                // The label would hide what else varies.
                 let mut cases: Vec<&RowKey> =
-                    view.cases.iter().filter(|key| key.workload == *workload && key.case.kind == kind).collect();
+                    view.cases.iter().filter(|key| labels::case_title(key) == *title).collect();
                 // Prefer the fewest replicas, and then the highest rate at which no system is saturated.
                 cases.sort_by_key(|key| {
                     let is_saturated = card.choose(view, key, measure).iter().flatten().any(|g| view.is_saturated(g));
@@ -105,7 +107,7 @@ impl Scorecard {
                 });
                 cases.into_iter().find_map(|case| Line::of(view, &card.choose(view, case, measure), measure, label))
             };
-            match workloads.iter().find_map(of_workload) {
+            match titles.iter().find_map(of_title) {
                 Some(line) => card.lines.push(Line { is_main: true, ..line }),
                 None => card.missing.push(label),
             }
@@ -132,13 +134,8 @@ impl Scorecard {
         // A control counts its verdicts, and lines that appear only if they are worse would inflate the count.
         let adds_losses = view.twin != Some(Twin::Control);
         for case in &view.cases {
-            let mut measures: Vec<Measure> = Measure::all_of_case(case).collect();
-            let charted = measures.len();
-            if !measures.iter().any(|measure| measure.is_cpu()) {
-                measures.push(Measure::cpu(case));
-            }
-            measures.push(Measure::MemoryMb);
-            for (index, measure) in measures.into_iter().enumerate() {
+            let charted = Measure::all_of_case(case).count();
+            for (index, measure) in Measure::with_costs(case).into_iter().enumerate() {
                 for line in self.lines_of(view, case, measure) {
                     let is_new = self.lines.iter().all(|known| known.source != line.source);
                     if is_new && (index < charted || adds_losses && line.is_loss()) {
@@ -183,16 +180,19 @@ impl Scorecard {
     }
 
     /// Returns the lines for the chart of the whole result and for the terminal, by category. Of a long run, these are
-    /// the main lines, every line that is worse, and each workload's first main figure and largest loss.
+    /// the main lines, every line that is worse, and each workload's first main figure and largest loss. A run of one
+    /// workload shows the main figure of every case.
     #[must_use]
     pub fn overview(&self) -> Self {
         let is_main_figure =
             |line: &&Line| line.source.as_ref().is_some_and(|(measure, rows)| *measure == Measure::of_case(&rows[0]));
+        let has_one_workload = self.lines.iter().all(|line| line.workload() == self.lines[0].workload());
         let is_shown = |line: &&Line| {
             let of_workload = || self.lines.iter().filter(|other| other.workload() == line.workload());
             let chosen = [of_workload().find(is_main_figure), line::largest(of_workload().filter(|it| it.is_loss()))];
             self.lines.len() <= OVERVIEW_LINES
                 || line.is_main
+                || has_one_workload && is_main_figure(line)
                 || line.verdict() == Some(Verdict::Worse)
                 || chosen.into_iter().flatten().any(|chosen| chosen.source == line.source)
         };
@@ -231,11 +231,12 @@ impl Scorecard {
         Self { columns, lines: Vec::new(), missing: Vec::new() }
     }
 
-    /// Returns the rows of a case that fill the most columns, preferably those of the light client.
+    /// Returns the rows of a case that fill the most columns, preferably those of [`View::preferred_client`].
     fn choose<'v>(&self, view: &'v View<'_>, case: &RowKey, measure: Measure) -> Chosen<'v> {
         let like = |model: &RowGroup<'_>| self.best(view, case, measure, |key| view.is_like(&model.key, key));
         let options = view.systems(case).into_iter().map(|model| (model, like(model)));
-        let fullest = options.min_by_key(|(model, row)| (usize::MAX - filled(row), model.key.client != Client::Light));
+        let preferred = view.preferred_client(case);
+        let fullest = options.min_by_key(|(model, row)| (usize::MAX - filled(row), model.key.client != preferred));
         let any = self.best(view, case, measure, |_| true);
         match fullest {
             Some((_, row)) if filled(&row) >= self.columns.len().min(2) => row,
@@ -281,9 +282,9 @@ impl Scorecard {
         if names.len() > 1 { names.join(" vs ") } else { format!("{} benchmark", names.first().unwrap_or(&"Walrus")) }
     }
 
-    /// Names the lines that this run cannot supply.
+    /// Names the main lines that this run cannot supply. A run of other workloads was not meant to supply any.
     pub fn not_measured(&self) -> Option<String> {
-        (!self.missing.is_empty()).then(|| {
+        (!self.missing.is_empty() && self.lines.iter().any(|line| line.is_main)).then(|| {
             format!("Not compared in this run: {}.", self.missing.join("; ").to_lowercase().replace("cpu", "CPU"))
         })
     }

@@ -91,7 +91,8 @@ pub fn figure(view: &View<'_>) -> Option<Figure> {
     (!sections.is_empty()).then(|| Figure {
         title: "Writes lost in a power cut".to_owned(),
         subtitle: "Seconds of acknowledged writes that were missing after the worst cut. Lower is better.\n\
-            Without fsync, the loss depends on the kernel's writeback. “At least” means that everything was lost."
+            Without fsync, the loss depends on the kernel's writeback. “At least” means that everything was lost.\n\
+            Each system has its own client: the text protocol for Walrus, and librdkafka for Kafka."
             .to_owned(),
         sections,
         tick: seconds,

@@ -24,8 +24,7 @@ fn with_small(text: &str, small: &str) -> String {
 
 /// Formats the scorecard for a terminal. The labels wrap in the width that the figures leave.
 pub fn terminal(card: &Scorecard) -> String {
-    let label =
-        |line: &Line| if line.note.is_empty() { line.label.clone() } else { format!("{} ({})", line.label, line.note) };
+    let label = |line: &Line| format!("{} ({})", line.label, line.remark()).replace(" ()", "").replace(") (", "; ");
     let rows = rows(card, label, |line, column| Some(line.brief(column)));
     let Some(heading) = rows.first() else { return String::new() };
     let figures: usize = (1..heading.len()).map(|column| column_width(&rows, column) + 2).sum();

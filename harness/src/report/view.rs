@@ -68,6 +68,19 @@ impl<'a> View<'a> {
         self.all(case).into_iter().filter(|group| group.key.ceiling.is_none()).collect()
     }
 
+    pub fn has_one_workload(&self) -> bool {
+        self.cases.iter().all(|case| case.workload == self.cases[0].workload)
+    }
+
+    /// Returns the client whose line stands for a case. It is the light client only if that ran all cases with this
+    /// title, because a reader would take a change of the client for an effect of the parameter.
+    pub fn preferred_client(&self, case: &RowKey) -> Client {
+        let mut peers =
+            self.cases.iter().filter(|peer| peer.workload == case.workload && peer.case.title == case.case.title);
+        let has_light = |peer: &RowKey| self.systems(peer).iter().any(|group| group.key.client == Client::Light);
+        if peers.all(has_light) { Client::Light } else { Client::Librdkafka }
+    }
+
     /// Returns true for the systems that the overview is about.
     pub fn is_main(&self, system: &str) -> bool {
         labels::rank(system).0 < 3 || self.is_external(system)
@@ -175,8 +188,14 @@ pub fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> Vec<&'static str> {
         ),
         (keys("Kafka").any(|key| key.has("session")), "Kafka's session is cut from 9 s to 1 s"),
     ];
-    let of_kafka = of_kafka.into_iter().filter(|(applies, _)| *applies && keys("Kafka").next().is_some());
-    of_kafka.map(|(_, note)| note).chain(keys("RocksDB").next().map(|_| "RocksDB also indexes its keys")).collect()
+    let of_rocksdb = [
+        (measure == Measure::MemoryMb, "RocksDB's memtables are a setting"),
+        (measure != Measure::MemoryMb, "RocksDB also indexes its keys"),
+    ];
+
+    let of_kafka = of_kafka.into_iter().filter(|_| keys("Kafka").next().is_some());
+    let of_rocksdb = of_rocksdb.into_iter().filter(|_| keys("RocksDB").next().is_some());
+    of_kafka.chain(of_rocksdb).filter(|(applies, _)| *applies).map(|(_, note)| note).collect()
 }
 
 /// Returns the row that stands for a system in a comparison: its best, except that Walrus shows its slowest failover.
@@ -196,8 +215,12 @@ pub fn representative<'g, 'a>(
 
 /// Names a measure of a case, for its chart and its scorecard line: `Sustained writes: CPU time`.
 pub fn title(key: &RowKey, measure: Measure) -> String {
-    let kind = key.case.kind;
-    let what = match measure {
+    labels::case_name(key) + measure_name(key.case.kind, measure)
+}
+
+/// Returns what follows the name of a case in [`title`]. It is empty for the case's throughput.
+pub fn measure_name(kind: Kind, measure: Measure) -> &'static str {
+    match measure {
         Measure::RecordsPerS | Measure::UncompressedMbPerS | Measure::CommitsPerS | Measure::CompactedMbPerS => "",
         Measure::CompactedMbPerCpuS => " per CPU second of the broker",
         Measure::RecordsPerCpuS => ": records per CPU second of the broker",
@@ -212,8 +235,7 @@ pub fn title(key: &RowKey, measure: Measure) -> String {
         Measure::GapMs => ": longest gap between acknowledgements",
         Measure::ServerCores | Measure::CpuPerMillion => ": CPU time",
         Measure::MemoryMb => ": peak memory",
-    };
-    labels::case_name(key) + what
+    }
 }
 
 /// Describes the number of rounds: `1 run`, `2 to 3 runs`.

@@ -1,18 +1,22 @@
 //! A case: one load, described by independent parameters.
 //!
-//! The fields of [`Case`] are both the keys of a [workload file](crate::plan::workload) and columns of `summary.csv`. A
-//! parameter never switches another one on; [`Case::check`] refuses those that contradict each other.
+//! The fields of [`Case`] are columns of `summary.csv`, and [`super::parameters`] makes them the keys of a workload file.
+//! A parameter never switches another one on; the plan refuses those that contradict each other.
+
+use std::hash::{Hash, Hasher};
 
 use serde::{Deserialize, Serialize};
-use walrus_drivers::{Assignor, Codec, Durability, KEY_BYTES, Queue, Usage};
+use walrus_drivers::{Assignor, Codec, DEFAULT_SEGMENT_BYTES, Durability, KEY_BYTES, KeySkew, Queue, Usage};
 use walrus_worker::record::{Body, RecordBytes};
 
 /// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
 const DELETION_DELAY_BYTES: u64 = 8_000_000_000;
 /// The number of segments that the compacted records must fill.
 const COMPACTED_SEGMENTS: u64 = 16;
-/// With this many partitions per topic, opening them takes longer than reading them.
-const MANY_PARTITIONS: u32 = 100;
+/// With this many partitions, opening them takes longer than reading them.
+const MANY_PARTITIONS: u64 = 100;
+/// Beyond this share of zeros, a record's header and the framing decide how far a batch shrinks.
+pub const COMPRESSIBLE_PCT_MAX: u32 = 90;
 
 /// What a case measures and when it ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -55,6 +59,23 @@ impl Kind {
         matches!(self, Kind::Tail | Kind::Backlog)
     }
 
+    /// Returns whether a case of this kind must have `key` or must not. Returns `None` if it may.
+    pub fn needs(self, key: &str) -> Option<bool> {
+        match key {
+            "rate_per_s" => Some(self.has_rate()),
+            "transactional_ids" => Some(self == Kind::Transactions),
+            "workers" | "poll_records" => Some(self == Kind::Queue),
+            "backlog_records" => Some(matches!(self, Kind::Queue | Kind::Compaction)),
+            "round_s" if self.is_read() || matches!(self, Kind::Compaction | Kind::Failover) => Some(false),
+            _ => None,
+        }
+    }
+
+    /// Returns true for a closed loop that is measured once its retention is full.
+    pub fn has_ramp(self) -> bool {
+        matches!(self, Kind::Sustained | Kind::Saturation)
+    }
+
     /// Returns true if only the reading of the records is measured.
     pub fn is_read(self) -> bool {
         matches!(self, Kind::ReadCold | Kind::ReadWarm)
@@ -69,19 +90,60 @@ pub enum Keys {
     Unique,
     /// Each key is written about ten times. It precedes the record, and does not count towards its size.
     Repeated,
+    /// Like `Unique`, but the partitions get the shares that hashing this many keys gives them.
+    #[serde(untagged)]
+    Count(u32),
+}
+
+/// What the records contain after their header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Content {
+    Random,
+    Json,
+}
+
+/// A number with a fraction that can be part of a key.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Decimal(pub f64);
+
+impl PartialEq for Decimal {
+    fn eq(&self, other: &Decimal) -> bool {
+        self.0.to_bits() == other.0.to_bits()
+    }
+}
+
+impl Eq for Decimal {}
+
+impl Hash for Decimal {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.to_bits().hash(state);
+    }
 }
 
 /// One combination of a workload's parameters. A client's parameter that is `None` keeps its value from the settings.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent parameters")]
 pub struct Case {
+    /// The name in the report, and a sentence that explains the case.
+    pub title: String,
+    pub about: String,
+    /// The keys that tell the case from others with its title, with spaces between them.
+    pub varies: String,
     pub kind: Kind,
+    /// The measured seconds of a round, instead of the profile's. For a burst, it is the time limit.
+    pub round_s: Option<Decimal>,
 
     /// Record sizes are distributed uniformly between both ends.
     pub record_bytes_min: usize,
     pub record_bytes_max: usize,
-    pub body: Body,
+    pub body: Content,
+    /// The percentage of a random body that consists of zeros.
+    pub compressible_pct: u32,
     pub keys: Option<Keys>,
+    /// The exponent of Zipf's law for the popularity of a number of keys.
+    pub key_skew: Decimal,
 
     pub topics: u32,
     /// Partitions per topic.
@@ -89,8 +151,10 @@ pub struct Case {
     pub durability: Durability,
     pub replicas: u32,
     pub segment_bytes: Option<u64>,
-    /// Bytes to keep per partition. The plan shrinks it and the segments alike if the profile allows less.
+    /// Bytes to keep per partition. If a round fills it, the plan shrinks it and the segments to what the profile allows.
     pub retention_bytes: Option<u64>,
+    /// Whether the producers fill the retention before an open loop.
+    pub fill_retention: bool,
     /// Whether the plan enlarges the retention and the segments until the kernel cannot keep all retained data dirty.
     pub outgrow_cache: bool,
 
@@ -119,6 +183,8 @@ pub struct Case {
 
     /// Consumer groups that follow the writes.
     pub groups: u32,
+    /// Members of each group.
+    pub members: u32,
     pub assignor: Option<Assignor>,
     /// Members of the share group.
     pub workers: Option<u32>,
@@ -133,6 +199,8 @@ pub struct Case {
     pub tiered: bool,
     /// Whether every fsync of the broker is delayed.
     pub slow_fsync: bool,
+    /// Further settings of clients and servers as a JSON object, or nothing. See [`Case::settings`].
+    pub settings: String,
 
     /// The volume that is written or read, as a percentage of the profile's burst.
     pub volume_pct: u32,
@@ -144,6 +212,8 @@ pub struct Case {
     /// Seconds at the start of an open loop that are not measured, in addition to the profile's.
     pub extra_warmup_s: u32,
 
+    /// The p99 up to which a system holds a rate of a sweep.
+    pub p99_max_ms: u32,
     /// Whether the report charts the broker's CPU time, even if it is not a loss.
     pub chart_cpu: bool,
     /// The same for peak memory.
@@ -153,12 +223,18 @@ pub struct Case {
 impl Default for Case {
     fn default() -> Case {
         Case {
+            title: String::new(),
+            about: String::new(),
+            varies: String::new(),
             kind: Kind::Burst,
+            round_s: None,
 
             record_bytes_min: 500,
             record_bytes_max: 1024,
-            body: Body::Random,
+            body: Content::Random,
+            compressible_pct: 0,
             keys: None,
+            key_skew: Decimal(0.0),
 
             topics: 1,
             partitions: 1,
@@ -166,6 +242,7 @@ impl Default for Case {
             replicas: 1,
             segment_bytes: None,
             retention_bytes: None,
+            fill_retention: false,
             outgrow_cache: false,
 
             producers: 1,
@@ -183,6 +260,7 @@ impl Default for Case {
             offset_commits: false,
 
             groups: 0,
+            members: 1,
             assignor: None,
             workers: None,
             poll_records: None,
@@ -191,12 +269,14 @@ impl Default for Case {
             tls: false,
             tiered: false,
             slow_fsync: false,
+            settings: String::new(),
 
             volume_pct: 100,
             backlog_records: None,
             prime_partitions: false,
             extra_warmup_s: 0,
 
+            p99_max_ms: 50,
             chart_cpu: false,
             chart_memory: false,
         }
@@ -204,54 +284,27 @@ impl Default for Case {
 }
 
 impl Case {
-    /// Fails if a parameter is missing, contradicts another, or would have no effect.
-    pub fn check(&self) -> Result<(), String> {
-        let kind = self.kind;
-        let is_queue = kind == Kind::Queue;
-        let is_compaction = kind == Kind::Compaction;
-        let of_kind = [
-            ("rate_per_s", self.rate_per_s.is_some(), kind.has_rate()),
-            ("transactional_ids", self.transactional_ids.is_some(), kind == Kind::Transactions),
-            ("workers", self.workers.is_some(), is_queue),
-            ("poll_records", self.poll_records.is_some(), is_queue),
-            ("backlog_records", self.backlog_records.is_some(), is_queue || is_compaction),
-            ("keys = \"repeated\"", self.keys == Some(Keys::Repeated), is_compaction),
-        ];
-        if let Some((key, is_set, _)) = of_kind.into_iter().find(|(_, is_set, is_needed)| is_set != is_needed) {
-            return Err(format!("this kind of case {} `{key}`", if is_set { "cannot have" } else { "needs" }));
-        }
-
-        let has_volume = kind == Kind::Burst || kind.is_read();
-        let needs_segments = is_compaction || self.retention_bytes.is_some();
-        let lingers = self.linger_ms.is_some_and(|ms| ms > 0);
-        let counts = [self.producers, self.topics, self.partitions];
-        let contradictions = [
-            (counts.contains(&0), "`producers`, `topics` and `partitions` must be at least 1"),
-            (is_compaction && counts != [1; 3], "compaction needs one producer, one topic and one partition"),
-            (
-                self.latency_settings && self.durability == Durability::Synced,
-                "`latency_settings` replaces the settings that make a system `synced`",
-            ),
-            (!(1..=self.nodes).contains(&self.replicas), "`replicas` must be between 1 and `nodes`"),
-            (
-                !(KEY_BYTES..=self.record_bytes_max).contains(&self.record_bytes_min),
-                "`record_bytes_min` must be between 16 and `record_bytes_max`",
-            ),
-            (needs_segments && self.segment_bytes.is_none(), "retention and compaction need `segment_bytes`"),
-            (self.outgrow_cache && self.retention_bytes.is_none(), "`outgrow_cache` needs `retention_bytes`"),
-            (lingers && self.is_one_in_flight(), "`linger_ms` needs `window_bytes` above 0"),
-            (self.offset_commits && !self.is_one_in_flight(), "`offset_commits` needs `window_bytes = 0`"),
-            (self.offset_commits && kind != Kind::Timed, "`offset_commits` needs the kind `timed`"),
-            (self.assignor.is_some() && self.groups == 0, "`assignor` needs `groups`"),
-            (self.tiered && kind != Kind::Backlog, "`tiered` needs the kind `backlog`"),
-            (self.volume_pct != 100 && !has_volume, "`volume_pct` needs a burst or a read"),
-            (self.extra_warmup_s > 0 && !kind.has_rate(), "`extra_warmup_s` needs `rate_per_s`"),
-        ];
-        contradictions.into_iter().find(|(applies, _)| *applies).map_or(Ok(()), |(_, why)| Err(why.to_owned()))
-    }
-
     pub fn record_bytes(&self) -> RecordBytes {
         RecordBytes { min: self.record_bytes_min, max: self.record_bytes_max }
+    }
+
+    pub fn body(&self) -> Body {
+        match self.body {
+            Content::Json => Body::Json,
+            Content::Random if self.compressible_pct == 0 && self.codec.is_none() => Body::Random,
+            Content::Random => Body::Padded { zeros_pct: self.compressible_pct },
+        }
+    }
+
+    pub fn key_skew(&self) -> Option<KeySkew> {
+        let Some(Keys::Count(keys)) = self.keys else { return None };
+        Some(KeySkew { keys, exponent: self.key_skew.0 })
+    }
+
+    /// Returns true if every batch is certain to shrink. librdkafka sends one that would not without its codec.
+    pub fn has_compressible_batches(&self) -> bool {
+        let has_full_batches = !self.kind.has_rate() && !self.is_one_in_flight() && self.linger_ms != Some(0);
+        has_full_batches && (self.body == Content::Json || self.compressible_pct >= 10)
     }
 
     /// Returns the size of the largest record with its key.
@@ -260,18 +313,41 @@ impl Case {
         (key_bytes + self.record_bytes_max) as u64
     }
 
+    /// Returns the size of the largest batch that the case itself asks for.
+    pub fn largest_batch_bytes(&self) -> u64 {
+        self.keyed_record_bytes().max(self.batch_bytes.unwrap_or(0).into())
+    }
+
     /// Returns the mean size of a record after compression, without any framing.
     pub fn stored_record_bytes(&self) -> f64 {
-        self.record_bytes().mean() / self.body.compression_ratio(self.codec) as f64
+        self.record_bytes().mean() / self.body().compression_ratio(self.codec)
+    }
+
+    /// Returns the number of partitions of all topics together.
+    pub fn all_partitions(&self) -> u64 {
+        u64::from(self.topics) * u64::from(self.partitions)
     }
 
     /// Returns the number of replicas of all partitions together.
     pub fn partition_replicas(&self) -> u64 {
-        u64::from(self.topics * self.partitions * self.replicas)
+        self.all_partitions() * u64::from(self.replicas)
     }
 
     pub fn has_many_partitions(&self) -> bool {
-        self.partitions >= MANY_PARTITIONS
+        self.all_partitions() >= MANY_PARTITIONS
+    }
+
+    /// Returns the number of consumers that follow the writes.
+    pub fn consumers(&self) -> u64 {
+        match self.groups {
+            0 if self.kind.is_end_to_end() => self.all_partitions(),
+            groups => u64::from(groups) * u64::from(self.members),
+        }
+    }
+
+    /// Returns the retention of a partition, if every round fills it.
+    pub fn filled_bytes(&self) -> Option<u64> {
+        self.retention_bytes.filter(|_| self.kind.has_ramp() || self.fill_retention)
     }
 
     pub fn is_one_in_flight(&self) -> bool {
@@ -290,14 +366,28 @@ impl Case {
         settings.into_iter().filter_map(|(name, value)| Some((format!("producer.{name}"), value?))).collect()
     }
 
-    /// Returns true if only a system with Kafka's protocol can run the case.
-    pub fn needs_kafka_protocol(&self) -> bool {
-        self.partitions > 1
-            || self.keys.is_some()
-            || self.codec.is_some()
-            || self.groups > 0
-            || self.usage() != Usage::Plain
-            || !self.producer_settings().is_empty()
+    /// Returns a key of the case that only a Kafka client supports, if it has one.
+    pub fn kafka_key(&self) -> Option<String> {
+        let keys = [
+            ("partitions", self.partitions > 1),
+            ("keys", self.keys.is_some()),
+            ("codec", self.codec.is_some()),
+            ("groups", self.groups > 0),
+            ("kind", self.usage() != Usage::Plain || self.kind == Kind::Backlog),
+            ("tls", self.tls),
+            ("idempotent", self.idempotent.is_some()),
+            ("linger_ms", self.linger_ms.is_some()),
+            ("batch_bytes", self.batch_bytes.is_some()),
+            ("requests_in_flight", self.requests_in_flight.is_some()),
+            ("no_delay", self.no_delay.is_some()),
+        ];
+        keys.into_iter().find(|(_, applies)| *applies).map(|(key, _)| key.to_owned()).or_else(|| self.client_setting())
+    }
+
+    /// Returns the key of a further setting of librdkafka, if the case has one.
+    pub fn client_setting(&self) -> Option<String> {
+        let mut keys = self.settings().into_iter().map(|(key, _)| key);
+        keys.find(|key| key.starts_with("producer.") || key.starts_with("consumer."))
     }
 
     /// Returns the feature of the Kafka protocol that the case measures.
@@ -326,37 +416,35 @@ impl Case {
         Some((records + records / COMPACTED_SEGMENTS * 5 / 4) * self.record_bytes_max as u64)
     }
 
-    /// Returns the disk space that a run with retention is planned to use.
+    /// Returns the disk space that a run which fills its retention is planned to use.
     pub fn disk_bytes_max(&self) -> Option<u64> {
-        Some((self.retention_bytes? + self.segment_bytes?) * self.partition_replicas() + DELETION_DELAY_BYTES)
+        let partition_bytes = self.filled_bytes()? + self.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
+        Some(partition_bytes.saturating_mul(self.partition_replicas()).saturating_add(DELETION_DELAY_BYTES))
     }
 
     /// Returns the number of records that retention must keep in a partition. Brokers count their framing as retained
-    /// bytes, and it weighs more at a fixed rate, where a batch may hold a single record.
+    /// bytes, and it weighs more where a batch may hold a single record.
     pub fn kept_min(&self) -> Option<u64> {
-        let framing_bytes = if self.kind.has_rate() { 160.0 } else { 48.0 };
+        let framing_bytes =
+            if self.kind.has_rate() || self.is_one_in_flight() || self.linger_ms == Some(0) { 160.0 } else { 48.0 };
         Some((self.retention_bytes? as f64 / (self.stored_record_bytes() + framing_bytes)) as u64)
     }
 
-    /// Returns a short name that tells the cases of a workload apart. It is part of the run id.
-    pub fn key(&self) -> String {
-        let kind = match self.kind {
-            Kind::ReadCold => Some("cold"),
-            Kind::ReadWarm => Some("warm"),
-            Kind::Tail => Some("tail"),
-            _ => None,
-        };
-        let parts = [
-            Some(format!("p{}-t{}-b{}", self.producers, self.topics, self.record_bytes_max)),
-            (self.nodes > 1).then(|| format!("n{}", self.nodes)),
-            kind.map(str::to_owned),
-            self.codec.map(|codec| codec.name().to_owned()),
-            self.transactional_ids.map(|ids| format!("ids{ids}")),
-            self.workers.zip(self.poll_records).map(|(workers, records)| format!("w{workers}-poll{records}")),
-            self.rate_per_s.map(|rate| format!("{rate}ps")),
-            self.is_one_in_flight().then(|| "one".to_owned()),
-        ];
-        parts.into_iter().flatten().collect::<Vec<_>>().join("-")
+    /// Returns the case without the sizes that follow the machine's free memory, and so differ between two runs.
+    #[must_use]
+    pub fn on_any_machine(&self) -> Case {
+        if self.outgrow_cache {
+            Case { retention_bytes: None, segment_bytes: None, ..self.clone() }
+        } else {
+            self.clone()
+        }
+    }
+
+    /// Returns a checksum of the parameters. It is part of the run id, so a resumed run never takes the rows of an
+    /// edited case for those of the new one.
+    pub fn id(&self) -> String {
+        let text = serde_json::json!(self.on_any_machine()).to_string();
+        format!("{:08x}", crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, text.as_bytes()))
     }
 
     /// Returns the durability and whether only one record is in flight. Cases with equal keys share their `raw`

@@ -7,7 +7,8 @@ use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Client, Deployment, registry};
 
 use crate::plan::profile::RowName;
-use crate::results::case::{Case, Kind};
+use crate::plan::workload::{self, Changes};
+use crate::results::case::Case;
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
 use crate::results::flags::Flag;
 use crate::results::survival::{Crash, Event, Setting, SurvivalRow};
@@ -25,11 +26,17 @@ pub struct Fixture {
     pub crashes: Vec<SurvivalRow>,
 }
 
+/// Returns a case of a built-in workload, or a burst under that name if there is none.
+pub fn case_of(workload: &str, index: usize) -> Case {
+    let built_in = workload::load(workload, &Changes::default());
+    built_in
+        .map_or_else(|_| Case { title: workload.into(), ..Case::default() }, |mut found| found.cases.remove(index).case)
+}
+
 /// Returns a verified row of the workload's first case, with typical values.
 pub fn plain_row(workload: &str, system: &str, variant: &str, per_s: f64) -> SummaryRow {
     let name = RowName::parse(&format!("{system}/{variant}")).expect("a row");
     let embedded = name.deployment == Deployment::Embedded;
-    let built_in = crate::plan::workload::find(workload, &[]);
     SummaryRow {
         workload: workload.into(),
         system: system.into(),
@@ -38,7 +45,7 @@ pub fn plain_row(workload: &str, system: &str, variant: &str, per_s: f64) -> Sum
         client: registry::driver(system).map_or(Client::Own, |driver| driver.client(&name.words())),
         ceiling: name.ceiling(),
         twin: (system == BASELINE).then_some(Twin::Baseline),
-        case: built_in.map_or_else(|_| Case::default(), |mut workload| workload.cases.remove(0).0),
+        case: case_of(workload, 0),
         round: 1,
         duration_s: 10.0,
         records_acked: (per_s * 10.0) as u64,
@@ -132,7 +139,7 @@ fn percentiles(row: &SummaryRow) -> Vec<LatencyRow> {
 pub fn tail_row(workload: &str, system: &str, variant: &str, per_s: f64, p99_us: f64) -> SummaryRow {
     let mut row = plain_row(workload, system, variant, per_s);
     if !row.case.kind.has_rate() {
-        row.case.kind = Kind::Tail;
+        row.case = case_of(workload, 1);
     }
     row.case.rate_per_s = Some(per_s as u64);
     row.duration_s = 30.0;

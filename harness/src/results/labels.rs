@@ -1,14 +1,12 @@
-//! The names of systems, workloads and settings that the page, the charts and the terminal share.
+//! The names of systems, cases and settings that the page, the charts and the terminal share.
 
 use walrus_drivers::walrus::BASELINE;
-use walrus_drivers::{Client, Deployment, Durability};
+use walrus_drivers::{Client, Deployment};
 
-use crate::results::RowKey;
-use crate::results::case::{Case, Kind};
+use crate::results::case::Case;
 use crate::results::csv::Twin;
-use crate::results::units::thousands;
-
-const SLOW_FSYNC: &str = "Every fsync of either broker takes 4 ms longer, as on a network disk.";
+use crate::results::units::{exact, exact_bytes};
+use crate::results::{RowKey, parameters};
 
 /// Returns the display name of a system.
 pub(crate) fn system_name(system: &str) -> &str {
@@ -49,85 +47,49 @@ pub(crate) fn rank(system: &str) -> (usize, &str) {
     (["Walrus", "Kafka", "RocksDB"].iter().take_while(|known| **known != name).count(), name)
 }
 
-/// Returns the title of a workload and a sentence that explains it. `{topics}` stands for the case's topics.
-pub(crate) fn workload(workload: &str) -> (&str, &'static str) {
-    match workload {
-        "writes-burst" => ("Burst writes", "A fixed volume that fits in the page cache, so the disk is not the limit."),
-        "sustained" => ("Sustained writes", "Full speed with retention, measured after the page cache has filled."),
-        "writes-synced" => ("Writes with fsync", "Every acknowledgement waits for an fsync."),
-        "typical" => ("Typical workload", "Keys, lz4, idempotence, retention and a consumer group."),
-        "typical-fanout" => ("Typical with fan-out", "Ten consumer groups read every record."),
-        "typical-backlog" => ("Typical with a backlog", "A consumer group drains a backlog beside the writes."),
-        "typical-tiered" => ("Typical with a bucket", "Consumers catch up from tiered storage beside the writes."),
-        "typical-replicated" => ("Typical workload", "The typical workload with replicated partitions."),
-        "typical-tls" => ("Typical workload over TLS", "The typical workload with TLS 1.3, AES-256-GCM and SCRAM."),
-        "latency" => ("Fixed rate", "Records are sent on a fixed schedule."),
-        "read" => ("Reads", "Consumers read records that were written before."),
-        "read-backlog" => ("Backlog", "Each consumer reads one topic that is not in the page cache."),
-        "scaling" => (
-            "Burst writes, {topics} topics",
-            "The same records, spread over a different number of topics or producers.",
-        ),
-        "cluster" => ("Burst writes", "Every replica stores every record, which shows the cost of replication."),
-        "failover" => ("Failover", "The leader of a topic is killed while records arrive at a fixed rate."),
-        "transactions" => {
-            ("Transactions", "A transaction writes a record to each of 4 partitions. Every tenth aborts.")
-        }
-        "transactions-slow-fsync" => ("Transactions with a slow fsync", SLOW_FSYNC),
-        "queue-slow-fsync" => ("Queue with a slow fsync", SLOW_FSYNC),
-        "offsets-slow-fsync" => ("Offset commits with a slow fsync", SLOW_FSYNC),
-        "trickle-slow-fsync" => ("Trickle with a slow fsync", SLOW_FSYNC),
-        "compaction" => ("Compaction", "One partition, in which each key of 16 bytes was written about ten times."),
-        "quiet-partitions" => ("Quiet partitions", "Two consumers follow 1,000 partitions that rarely get a record."),
-        "codecs" => ("Compressed writes", "JSON events in batches of 64 KiB. MB are counted before compression."),
-        "queue" => ("Queue", "A share group drains one partition. Each fetch accepts the records of the previous one."),
-        other => (other, ""),
-    }
-}
-
-/// Names a case by its workload and by what distinguishes it from the workload's other cases.
+/// Names a case by its title, by what distinguishes it from the others with that title, and by its [`conditions`].
 pub(crate) fn case_name(key: &RowKey) -> String {
-    [case_title(key)].into_iter().chain(conditions(key)).collect::<Vec<_>>().join(", ")
+    name_without(&key.case, "")
 }
 
-/// Returns the replication factor and the fixed rate of a case, where it has them.
-pub(crate) fn conditions(key: &RowKey) -> impl Iterator<Item = String> + use<> {
-    let Case { replicas, rate_per_s, .. } = key.case;
-    let replicas = (replicas > 1).then(|| format!("{replicas} replicas"));
-    replicas.into_iter().chain(rate_per_s.map(|rate| format!("{} records/s", thousands(rate as f64))))
+/// Like [`case_name`], but leaves out the parameter `omitted`.
+pub(crate) fn name_without(case: &Case, omitted: &str) -> String {
+    let conditions = conditions(case).filter(|(key, _)| *key != omitted).map(|(_, words)| words);
+    [title_without(case, omitted)].into_iter().chain(conditions).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the replication factor and the fixed rate of a case where it has them, each with its key.
+pub(crate) fn conditions(case: &Case) -> impl Iterator<Item = (&'static str, String)> + use<> {
+    let has_replicas = case.replicas > 1 || case.varied().any(|key| key == "replicas");
+    let replicas = has_replicas.then(|| ("replicas", count(case.replicas, "replica")));
+    replicas.into_iter().chain(case.rate_per_s.map(|rate| ("rate_per_s", count(exact(rate).as_str(), "record") + "/s")))
 }
 
 /// Names a case without its [`conditions`].
 pub(crate) fn case_title(key: &RowKey) -> String {
-    let case = &key.case;
-    let name = workload(&key.workload).0.replace("{topics}", &thousands(case.topics.into()));
-    let suffix = match (case.kind, case.codec) {
-        (Kind::ReadWarm, _) => " from the page cache".to_owned(),
-        (Kind::ReadCold, _) => " from the disk".to_owned(),
-        (Kind::Compaction, Some(codec)) => format!(" with {}", codec.name()),
-        (Kind::Burst, Some(codec)) => format!(", {}", codec.name()),
-        _ => String::new(),
-    };
-
-    let read_batch_bytes = case.batch_bytes.filter(|_| case.kind.is_read());
-    let queue = case.workers.zip(case.poll_records);
-    let extras = [
-        match case.transactional_ids {
-            Some(2) => Some("two ids each".to_owned()),
-            Some(ids @ 3..) => Some(format!("{ids} ids each")),
-            _ => None,
-        },
-        read_batch_bytes.map(|bytes| format!("{}, batches of {} KiB", count(case.topics, "consumer"), bytes >> 10)),
-        queue.map(|(workers, records)| format!("{}, polls of {records}", count(workers, "worker"))),
-        case.is_one_in_flight().then(|| "one record in flight".to_owned()),
-    ];
-    extras.into_iter().flatten().fold(name + &suffix, |name, extra| format!("{name}, {extra}"))
+    title_without(&key.case, "")
 }
 
-/// Describes the load: `10 producers, 10 topics, 762-byte records`.
-pub(crate) fn load(case: &Case) -> String {
-    let bytes = thousands(case.record_bytes().mean());
-    format!("{}, {}, {bytes}-byte records", count(case.producers, "producer"), count(case.topics, "topic"))
+fn title_without(case: &Case, omitted: &str) -> String {
+    let values = case.parameters();
+    let keys = case.varied().filter(|key| ![omitted, "replicas", "rate_per_s"].contains(key));
+    let parts = keys.map(|key| parameters::describe(key, values.get(key).unwrap_or_default()));
+    parts.fold(case.title.clone(), |name, part| format!("{name}, {part}"))
+}
+
+/// Describes the load, except for the parameter `omitted`: `10 producers, 10 topics, 762 B records`.
+pub(crate) fn load(case: &Case, omitted: &str) -> String {
+    let parts = [
+        ("producers", Some(count(case.producers, "producer"))),
+        ("topics", Some(count(case.topics, "topic"))),
+        (
+            "partitions",
+            (case.partitions > 1).then(|| format!("{} partitions per topic", exact(case.partitions.into()))),
+        ),
+        ("record_bytes", Some(format!("{} records", exact_bytes(case.record_bytes().mean() as u64)))),
+    ];
+    let parts = parts.into_iter().filter(|(key, _)| *key != omitted).filter_map(|(_, words)| words);
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 /// Formats a count with its noun: `1 topic`, `10 topics`.
@@ -158,14 +120,6 @@ pub(crate) fn variant_name(key: &RowKey) -> String {
 pub(crate) fn row_name(key: &RowKey) -> String {
     let control = if key.twin == Some(Twin::Control) { " (control)" } else { "" };
     format!("{}/{}", key.system, key.variant).trim_end_matches('/').to_owned() + control
-}
-
-pub(crate) fn durability_name(durability: Durability) -> &'static str {
-    match durability {
-        Durability::Memory => "memory",
-        Durability::PageCache => "page-cache",
-        Durability::Synced => "synced",
-    }
 }
 
 pub(crate) fn deployment_name(deployment: Deployment) -> &'static str {

@@ -54,7 +54,9 @@ impl Measure {
             Kind::Failover => Self::GapMs,
             Kind::Transactions => Self::CommitsPerS,
             Kind::Compaction => Self::CompactedMbPerS,
-            Kind::Burst if key.case.codec.is_some() => Self::UncompressedMbPerS,
+            Kind::Burst if key.case.codec.is_some() || key.case.varied().any(|key| key == "codec") => {
+                Self::UncompressedMbPerS
+            }
             Kind::Tail | Kind::Backlog => Self::P99Us,
             _ => Self::RecordsPerS,
         }
@@ -73,6 +75,18 @@ impl Measure {
         let costs =
             [key.case.chart_cpu.then_some(Self::CpuPerMillion), key.case.chart_memory.then_some(Self::MemoryMb)];
         std::iter::once(Self::of_case(key)).chain(of_kind.iter().copied()).chain(costs.into_iter().flatten())
+    }
+
+    /// Returns [`Measure::all_of_case`], followed by CPU time and memory if they are not among those.
+    pub fn with_costs(key: &RowKey) -> Vec<Self> {
+        let mut measures: Vec<Self> = Self::all_of_case(key).collect();
+        if !measures.iter().any(|measure| measure.is_cpu()) {
+            measures.push(Self::cpu(key));
+        }
+        if !measures.contains(&Self::MemoryMb) {
+            measures.push(Self::MemoryMb);
+        }
+        measures
     }
 
     /// Returns true for a measure of space, which does not depend on how fast the machine or the code runs.
@@ -130,9 +144,13 @@ impl Measure {
     pub fn tick(self) -> fn(f64) -> String {
         match self {
             Self::RecordsPerS | Self::RecordsPerCpuS | Self::DrainPerS => human,
-            Self::P99Us | Self::QuietP99Us => human_us,
+            Self::P99Us | Self::QuietP99Us | Self::CpuPerMillion => human_us,
             Self::GapMs => |ms| human_us(ms * 1e3),
-            _ => thousands,
+            Self::UncompressedMbPerS | Self::CompactedMbPerS | Self::CompactedMbPerCpuS | Self::CommitsPerS => {
+                thousands
+            }
+            Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb => |mb| format!("{}B", human(mb * 1e6)),
+            Self::ServerCores => three_digits,
         }
     }
 

@@ -14,6 +14,7 @@ pub mod fixture;
 pub mod flags;
 pub mod labels;
 pub mod measure;
+pub mod parameters;
 pub mod stats;
 pub mod survival;
 pub mod units;
@@ -184,12 +185,6 @@ pub struct RowKey {
 
 impl RowKey {
     pub fn of(row: &SummaryRow) -> Self {
-        let mut case = row.case.clone();
-        if case.outgrow_cache {
-            // These follow the machine's free memory, so they can differ between two runs, or after a resumption.
-            case.retention_bytes = None;
-            case.segment_bytes = None;
-        }
         Self {
             workload: row.workload.clone(),
             system: row.system.clone(),
@@ -198,15 +193,16 @@ impl RowKey {
             client: row.client,
             ceiling: row.ceiling,
             twin: row.twin,
-            case,
+            case: row.case.on_any_machine(),
         }
     }
 
-    /// Returns what rows must have in common to appear in one chart. The number of nodes is left out, because two
-    /// external clusters of different sizes can run the same case.
+    /// Returns what rows must have in common to appear in one chart. The number of nodes is left out unless the
+    /// workload varies it, because two external clusters of different sizes can run the same case.
     #[must_use]
     pub fn case_key(&self) -> Self {
-        Self { workload: self.workload.clone(), case: Case { nodes: 0, ..self.case.clone() }, ..Self::default() }
+        let nodes = if self.case.varied().any(|key| key == "nodes") { self.case.nodes } else { 0 };
+        Self { workload: self.workload.clone(), case: Case { nodes, ..self.case.clone() }, ..Self::default() }
     }
 
     /// Removes the rate. A violation at one rate excludes the row at all rates, because only one of them is killed.

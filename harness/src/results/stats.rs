@@ -1,4 +1,4 @@
-//! Statistics that assume no particular distribution: medians, the estimate of a centre with its interval, and trends.
+//! Statistics that assume no particular distribution: medians, the interval of a centre, and trends.
 //!
 //! The source is Hollander, Wolfe and Chicken, "Nonparametric Statistical Methods", 3rd edition.
 
@@ -45,30 +45,16 @@ pub enum Better {
     Lower,
 }
 
-/// The centre of a symmetric distribution, estimated from a sample.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Estimate {
-    /// The Hodges-Lehmann estimate: the median of the averages of all pairs of values (section 3.2).
-    pub centre: f64,
-    /// The exact 95% interval of Wilcoxon's signed-rank test (section 3.3). Ties only make it more cautious.
-    ///
-    /// `None` for fewer than six values, because five are all on the same side of the centre in 1 of 16 samples.
-    pub interval: Option<(f64, f64)>,
-}
-
-impl Estimate {
-    /// Estimates the centre of `values`, which may be infinite. Returns `None` if there are none.
-    pub fn of(values: &[f64]) -> Option<Self> {
-        let with_later =
-            |(index, a): (usize, &f64)| values[index..].iter().map(|b| average(*a, *b)).collect::<Vec<_>>();
-        let mut averages: Vec<f64> = values.iter().enumerate().flat_map(with_later).collect();
-        averages.sort_by(f64::total_cmp);
-        let last = averages.len().checked_sub(1)?;
-        Some(Self {
-            centre: average(averages[last / 2], averages[last.div_ceil(2)]),
-            interval: critical_rank_sum(values.len()).map(|outside| (averages[outside], averages[last - outside])),
-        })
-    }
+/// Returns the exact 95% interval of Wilcoxon's signed-rank test (section 3.3) for the centre of a symmetric
+/// distribution. Ties only make it more cautious, and `values` may be infinite.
+///
+/// Returns `None` for fewer than six values, because five are all on the same side of the centre in 1 of 16 samples.
+pub fn interval(values: &[f64]) -> Option<(f64, f64)> {
+    let outside = critical_rank_sum(values.len())?;
+    let with_later = |(index, a): (usize, &f64)| values[index..].iter().map(|b| average(*a, *b)).collect::<Vec<_>>();
+    let mut averages: Vec<f64> = values.iter().enumerate().flat_map(with_later).collect();
+    averages.sort_by(f64::total_cmp);
+    Some((averages[outside], averages[averages.len() - 1 - outside]))
 }
 
 /// Returns the mean of two values. Opposite infinities cancel.
@@ -128,26 +114,20 @@ mod tests {
     }
 
     /// The expected values were found by bisection on `scipy.stats.wilcoxon(values - shift, method="exact")`, version
-    /// 1.17.1: the shifts at which the two-sided p-value crosses 0.05, and at which the two rank sums balance.
+    /// 1.17.1: the shifts at which the two-sided p-value crosses 0.05.
     #[test]
-    fn the_estimate_and_the_interval_agree_with_scipy() {
+    fn the_interval_agrees_with_scipy() {
         for (count, expected) in [
-            (6, "0.05380315 0.38153794 0.85940080"),
-            (7, "0.05748905 0.26188210 0.70927273"),
-            (10, "0.13393522 0.45225761 0.73000487"),
-            (25, "0.29990912 0.40249167 0.56652036"),
-            (200, "0.44357794 0.48892747 0.53055692"),
+            (6, "0.05380315 0.85940080"),
+            (7, "0.05748905 0.70927273"),
+            (10, "0.13393522 0.73000487"),
+            (25, "0.29990912 0.56652036"),
+            (200, "0.44357794 0.53055692"),
         ] {
-            let estimate = Estimate::of(&uniform().take(count).collect::<Vec<_>>()).expect("values");
-            let (low, high) = estimate.interval.expect("an interval");
-            assert_eq!(format!("{low:.8} {:.8} {high:.8}", estimate.centre), expected, "{count} values");
+            let (low, high) = interval(&uniform().take(count).collect::<Vec<_>>()).expect("an interval");
+            assert_eq!(format!("{low:.8} {high:.8}"), expected, "{count} values");
         }
-    }
-
-    #[test]
-    fn five_values_have_an_estimate_but_no_interval() {
-        assert_eq!(Estimate::of(&[1.0, 2.0, 3.0, 4.0, 100.0]), Some(Estimate { centre: 3.0, interval: None }));
-        assert_eq!(Estimate::of(&[]), None);
+        assert_eq!([interval(&[1.0, 2.0, 3.0, 4.0, 100.0]), interval(&[])], [None, None]);
     }
 
     #[test]
@@ -158,7 +138,7 @@ mod tests {
         for (count, expected) in [(6, 2.0 / 64.0), (10, 50.0 / 1024.0)] {
             let misses = (0..SAMPLES).filter(|_| {
                 let values: Vec<f64> = cauchy.by_ref().take(count).collect();
-                let (low, high) = Estimate::of(&values).and_then(|estimate| estimate.interval).expect("an interval");
+                let (low, high) = interval(&values).expect("an interval");
                 low > 0.0 || high < 0.0
             });
             let share = misses.count() as f64 / SAMPLES as f64;

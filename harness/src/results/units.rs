@@ -30,7 +30,23 @@ pub fn three_digits(value: f64) -> String {
 
 /// Like [`three_digits`], with thousands separators: `1,620,000`.
 pub fn thousands(value: f64) -> String {
-    let mut text = three_digits(value);
+    with_separators(three_digits(value))
+}
+
+/// Formats a whole number with all its digits: `1,024`.
+pub fn exact(value: u64) -> String {
+    with_separators(value.to_string())
+}
+
+/// Formats bytes in the largest binary unit that divides them: `64 KiB`, `1,040 B`.
+pub fn exact_bytes(bytes: u64) -> String {
+    let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
+    let (shift, unit) =
+        units.into_iter().find(|(shift, _)| bytes > 0 && bytes.trailing_zeros() >= *shift).unwrap_or((0, "B"));
+    format!("{} {unit}", exact(bytes >> shift))
+}
+
+fn with_separators(mut text: String) -> String {
     let digits = text.find('.').unwrap_or(text.len());
     for place in (1..digits).rev().skip(2).step_by(3) {
         text.insert(place, ',');

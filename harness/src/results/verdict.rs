@@ -3,6 +3,9 @@
 //! Every comparison uses this one rule: two systems, two builds, two runs, and a system with itself. The values of a
 //! round are measured seconds apart, so their ratio cancels most of what the machine did meanwhile. The statistics work
 //! on its logarithm, which is symmetric around 0 if the systems are equal.
+//!
+//! **Invariant:** a ratio is the quotient of the two medians that are shown beside it, and lies in its interval. The
+//! interval comes from the rounds' ratios, and is widened if it would miss the quotient. That only makes it more cautious.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -12,7 +15,10 @@ use serde::Serialize;
 
 use crate::results::labels::count;
 use crate::results::measure::Reading;
-use crate::results::stats::{self, Better, Estimate};
+use crate::results::stats::{self, Better};
+
+/// A smaller factor rounds to 1.00.
+const SAME_BELOW: f64 = 1.005;
 
 /// What the interval of a [`Ratio`] says about the first system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -37,7 +43,7 @@ impl fmt::Display for Verdict {
 /// One system's value divided by another's.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Ratio {
-    /// The estimate over all rounds, from 0 to infinity. It may differ from the quotient of the two medians.
+    /// The quotient of the two medians, from 0 to infinity.
     pub value: f64,
     /// The ends of the 95% confidence interval. `None` with fewer than six rounds.
     pub interval: Option<(f64, f64)>,
@@ -59,14 +65,16 @@ impl Ratio {
         if first.is_failed() || second.is_failed() {
             return None;
         }
+        let of_medians = log_ratio(first.spread.median, second.spread.median);
         let mut logs = log_ratios(&first.rounds, &second.rounds);
         if logs.is_empty() {
             // The systems failed in different rounds, which leaves no pair.
-            logs.push(log_ratio(first.spread.median, second.spread.median));
+            logs.push(of_medians);
         }
-        let estimate = Estimate::of(&logs)?;
+        let interval = stats::interval(&logs).map(|(low, high)| (low.min(of_medians), high.max(of_medians)));
+
         let is_higher_better = better == Better::Higher;
-        let verdict = estimate.interval.map(|(low, high)| {
+        let verdict = interval.map(|(low, high)| {
             if (low..=high).contains(&0.0) {
                 Verdict::NoDifferenceFound
             } else if (low > 0.0) == is_higher_better {
@@ -77,8 +85,8 @@ impl Ratio {
         });
         let trend = stats::trend(&logs);
         Some(Self {
-            value: estimate.centre.exp(),
-            interval: estimate.interval.map(|(low, high)| (low.exp(), high.exp())),
+            value: of_medians.exp(),
+            interval: interval.map(|(low, high)| (low.exp(), high.exp())),
             verdict,
             rounds: logs.len(),
             better,
@@ -97,13 +105,13 @@ impl Ratio {
         self.value.max(self.value.recip())
     }
 
-    /// Returns `Greater` if the first system is better, and `Less` if it is worse. Without a verdict, the printed value
+    /// Returns `Greater` if the first system is better, and `Less` if it is worse. Without a verdict, the value
     /// decides, so that a loss is still listed if it was measured only once.
     pub fn lead(&self) -> Ordering {
         match self.verdict {
             Some(Verdict::Better) => Ordering::Greater,
             Some(Verdict::Worse) => Ordering::Less,
-            None if number(self.value) != number(1.0) => self.oriented(self.value).total_cmp(&1.0),
+            None if self.factor() >= SAME_BELOW => self.oriented(self.value).total_cmp(&1.0),
             _ => Ordering::Equal,
         }
     }
@@ -113,9 +121,19 @@ impl Ratio {
         bounded(self.value, self.bound)
     }
 
-    /// Formats [`Ratio::factor`]: `1.63×`, `≥ 56.6×`.
-    pub fn factor_text(&self) -> String {
-        bounded(self.factor(), if self.value < 1.0 { self.bound.reverse() } else { self.bound }) + "×"
+    /// Says in a few words how the first system did: `1.63× better`, `≥ 56.6×, 1 run`. A value of zero has no factor.
+    pub fn answer(&self) -> String {
+        let factor = bounded(self.factor(), if self.value < 1.0 { self.bound.reverse() } else { self.bound }) + "×";
+        match (self.verdict, self.factor()) {
+            (Some(verdict @ Verdict::NoDifferenceFound), _) | (Some(verdict), f64::INFINITY) => verdict.to_string(),
+            (Some(verdict), ..SAME_BELOW) => format!("slightly {verdict}"),
+            (Some(verdict), _) => format!("{factor} {verdict}"),
+            (None, f64::INFINITY) => {
+                format!("{}, {}", if self.lead().is_gt() { "ahead" } else { "behind" }, self.interval_text())
+            }
+            (None, ..SAME_BELOW) => format!("same, {}", self.interval_text()),
+            (None, _) => format!("{factor}, {}", self.interval_text()),
+        }
     }
 
     /// Formats the interval, or the number of runs if they are too few for one: `1.51–1.73`, `3 runs`.
@@ -154,12 +172,13 @@ fn bounded(ratio: f64, bound: Ordering) -> String {
     format!("{sign}{}", number(ratio))
 }
 
-/// Formats a ratio with at least two significant digits.
+/// Formats a ratio with at least two significant digits, and a third decimal if it would otherwise look like 1.
 fn number(ratio: f64) -> String {
     let decimals = match ratio {
         f64::INFINITY => return "∞".to_owned(),
         100.0.. | ..=0.0 => 0,
         10.0.. => 1,
+        0.995..0.9995 | 1.0005..SAME_BELOW => 3,
         0.1.. => 2,
         _ => (1.0 - ratio.log10().floor()) as usize,
     };
@@ -199,6 +218,23 @@ mod tests {
         let mut first = reading(&second.map(|value| 1.1 * value));
         first.rounds.remove(&2);
         assert_eq!(text(&first, &reading(&second), Better::Higher), "1.10 (1.10–1.10), better");
+    }
+
+    #[test]
+    fn a_ratio_is_the_quotient_of_its_figures_and_its_answer_has_no_useless_factor() {
+        let restarts = reading(&[0.09, 0.1, 0.12, 0.8, 0.9, 1.0]);
+        assert_eq!(text(&reading(&[13.8; 6]), &restarts, Better::Lower), "30.0 (13.8–153), worse");
+
+        let answer = |first: f64, second: f64, rounds| {
+            Ratio::of(&reading(&vec![first; rounds]), &reading(&vec![second; rounds]), Better::Lower)
+                .expect("a ratio")
+                .answer()
+        };
+        assert_eq!(
+            [answer(1.001, 1.0, 6), answer(5.0, 0.0, 6), answer(3.0, 2.0, 6)],
+            ["slightly worse", "worse", "1.50× worse"]
+        );
+        assert_eq!([answer(0.0, 0.0, 1), answer(5.0, 0.0, 1)], ["same, 1 run", "behind, 1 run"]);
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl<'a> Backlog<'a> {
         let mut backlog = Backlog { run, setup: setup.clone(), reader: None, start_s: Some(run.task.load.warmup_s) };
 
         let payload_bytes = Some(run.task.backlog_bytes);
-        let load = Load { record_bytes: case.record_bytes(), body: case.body, payload_bytes, ..Load::default() };
+        let load = Load { record_bytes: case.record_bytes(), body: case.body(), payload_bytes, ..Load::default() };
         let mut writer = spawn(Job::Load(load))?;
         wait_ready(&writer)?;
         writer.send("go")?;

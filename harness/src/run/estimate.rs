@@ -7,7 +7,7 @@ use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Ceiling, Durability};
 
 use crate::plan::profile::{Profile, RowName, needs_warm_up};
-use crate::plan::{Block, Plan, page_cache_bytes};
+use crate::plan::{Block, Plan, TIMED_BYTES_PER_S, page_cache_bytes};
 use crate::results::case::{Case, Kind};
 use crate::run::WARM_PASSES;
 use crate::run::warm_up::WarmUp;
@@ -107,16 +107,15 @@ fn preparation_s(profile: &Profile) -> f64 {
 pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let case = &block.case;
     let load = plan.load(&block.case, row);
-    let replicas = f64::from(case.replicas);
     let longest_s = load.seconds.unwrap_or(0.0);
     let warm_up = WarmUp { window_s: plan.profile.warmup_window_s, s_max: plan.profile.warmup_s_max };
     let model = CostModel::of(row, case.durability, jvm_start_s(plan, block, row)).on(case.replicas);
     let compressed = case.stored_record_bytes() / case.record_bytes().mean();
 
     let full_speed = full_speed(case, &model);
-    let bytes_per_s = load.rate_per_s.map_or(full_speed, |rate| rate * case.record_bytes().mean());
+    let bytes_per_s = load.rate_per_s.map_or(full_speed, |rate| (rate * case.record_bytes().mean()).min(full_speed));
     // The payload that retention keeps, which a ramp has to write first.
-    let kept = case.retention_bytes.map(|bytes| (bytes * case.partition_replicas()) as f64 / replicas / compressed);
+    let kept = case.filled_bytes().map(|bytes| bytes as f64 * case.all_partitions() as f64 / compressed);
     let ramp_bytes = kept.unwrap_or(0.0);
     let bytes = ramp_bytes + (bytes_per_s * longest_s).min(load.payload_bytes.map_or(f64::MAX, |bytes| bytes as f64));
     let backlog = plan.backlog_bytes(case) as f64;
@@ -142,7 +141,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
 
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
     Estimate {
-        seconds: model.start_s + f64::from(case.partitions) * PARTITION_S + warming_s + load_s + read_s + writeback_s,
+        seconds: model.start_s + case.all_partitions() as f64 * PARTITION_S + warming_s + load_s + read_s + writeback_s,
         written_bytes,
         held_bytes: held_bytes.max(if needs_warm_up(&row.system) { warm_up.disk_bytes() } else { 0.0 }),
     }
@@ -154,7 +153,7 @@ fn full_speed(case: &Case, model: &CostModel) -> f64 {
     match case.kind {
         Kind::Sustained => DEVICE_BYTES_PER_S / replicas,
         Kind::Transactions => TRANSACTIONS_BYTES_PER_S,
-        _ if case.offset_commits => TRANSACTIONS_BYTES_PER_S,
+        _ if case.is_one_in_flight() => BATCHES_PER_S * case.record_bytes().mean(),
         _ if case.groups > 0 => KEYED_BYTES_PER_S / replicas / f64::from(case.groups).sqrt(),
         Kind::Compaction => model.bytes_per_s,
         _ if case.codec.is_some() => KEYED_BYTES_PER_S,
@@ -165,7 +164,8 @@ fn full_speed(case: &Case, model: &CostModel) -> f64 {
 /// Returns the maximum payload of a load in bytes, or 0 if retention bounds it, the system is `null`, or the load
 /// is small transactions.
 fn payload_max(load: &Load) -> f64 {
-    let offered = load.rate_per_s.map(|rate| rate * load.record_bytes.mean() * load.seconds.unwrap_or(0.0));
+    let bytes_per_s = load.rate_per_s.map(|rate| (rate * load.record_bytes.mean()).min(TIMED_BYTES_PER_S));
+    let offered = bytes_per_s.map(|bytes_per_s| bytes_per_s * load.seconds.unwrap_or(0.0));
     offered.or(load.payload_bytes.map(|bytes| bytes as f64)).unwrap_or(0.0)
 }
 
@@ -241,7 +241,7 @@ mod tests {
         assert!(quick.seconds < 900.0, "{} s", quick.seconds);
         assert!(quick.written_bytes > 1e9);
         assert!(estimate("smoke").seconds < 600.0, "{} s", estimate("smoke").seconds);
-        assert!(estimate("reference").seconds < 9600.0, "{} s", estimate("reference").seconds);
+        assert!(estimate("reference").seconds < 13_500.0, "{} s", estimate("reference").seconds);
     }
 
     #[test]

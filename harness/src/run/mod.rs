@@ -30,7 +30,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use walrus_drivers::{Client, Deployment, Durability, Guarantees, Server, Setup, System, Tools, registry, slow_fsync};
+use walrus_drivers::{Deployment, Durability, Guarantees, Server, Setup, System, Tools, registry, slow_fsync};
 
 use self::backlog::Backlog;
 use self::warm_servers::WarmServers;
@@ -54,7 +54,7 @@ pub const WARM_PASSES: u32 = 5;
 const SPARSE_READERS_PER_CORE: u32 = 8;
 
 /// The environment shared by all runs.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Env {
     /// Where systems put their data.
     pub bench_dir: PathBuf,
@@ -66,6 +66,8 @@ pub struct Env {
     pub raw_settings: HashMap<(Durability, bool), toml::Table>,
     /// Number of CPUs.
     pub cores: u32,
+    /// Whether the machine returns freed memory to a hypervisor.
+    pub is_freed_memory_slow: bool,
 }
 
 /// The description of one run.
@@ -98,7 +100,7 @@ impl Task {
         };
         let mut parts = vec![
             block.workload.clone(),
-            block.case.key(),
+            block.case.id(),
             format!("{}-{deployment}", row.system),
             row.variant.clone(),
             if row.is_control { "control".to_owned() } else { String::new() },
@@ -171,10 +173,6 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
         .ok_or_else(|| RunError::System(unknown(&task.row.system)))?;
     outcome.summary.client = system.client(&task.row.words());
     outcome.summary.ceiling = system.ceiling();
-    if task.case.needs_kafka_protocol() && matches!(outcome.summary.client, Client::Own | Client::Embedded) {
-        let problem = format!("{} would ignore parameters of this case that need Kafka's protocol", task.row.system);
-        return Err(RunError::System(format!("{problem}; remove the row from this block of the profile")));
-    }
 
     let setup = setup::setup(env, task)?;
     let guarantees = system.guarantees(&setup)?;
@@ -271,7 +269,7 @@ impl Run<'_> {
         // Write back the warm-up's data now, so that its I/O does not fall into the measurement.
         host::quiesce()?;
         // Warm the page cache last, because the host soon reclaims free pages.
-        host::memory::warm_page_cache(&self.env.bench_dir, plan::page_cache_bytes(case, load))?;
+        self.warm_page_cache(plan::page_cache_bytes(case, load))?;
 
         let mut meter = self.go(&mut worker, server.as_deref())?;
         let mut scrap = Outcome { summary: outcome.summary.clone(), throughput: Vec::new(), latencies: Vec::new() };
@@ -323,6 +321,10 @@ impl Run<'_> {
         Ok(drained)
     }
 
+    fn warm_page_cache(&self, bytes: u64) -> Result<(), RunError> {
+        host::memory::warm_page_cache(&self.env.bench_dir, bytes, self.env.is_freed_memory_slow)
+    }
+
     /// Fails if retention lets the data grow far beyond the planned `bytes_max`.
     fn check_disk_use(&self, held_bytes: u64, bytes_max: u64) -> Result<(), RunError> {
         // A broker whose deletions lag may use more than was planned, as long as the disk has room.
@@ -363,7 +365,7 @@ impl Run<'_> {
     }
 
     fn read(&self, server: &mut MaybeServer, records: u64, outcome: &mut Outcome) -> Result<(), RunError> {
-        let threads = self.task.case.topics.min(10);
+        let threads = self.task.case.all_partitions().min(10) as u32;
         let passes = if self.task.case.kind == Kind::ReadWarm { WARM_PASSES } else { 1 };
         let mut worker = Worker::spawn(&self.spec(Job::Read { records, threads, passes }), None)?;
         wait_ready(&worker)?;
@@ -372,7 +374,7 @@ impl Run<'_> {
             self.evict(&mut outcome.summary)?;
             // Eviction frees only what a system had kept in the cache. One that kept less would otherwise read into
             // memory that has been free for longer, which a hypervisor makes slower.
-            host::memory::warm_page_cache(&self.env.bench_dir, self.task.load.payload_bytes.unwrap_or(0))?;
+            self.warm_page_cache(self.task.load.payload_bytes.unwrap_or(0))?;
         } else {
             // A broker that is still writing the records back would share its CPU time between that and the reads.
             host::quiesce()?;

@@ -11,9 +11,9 @@ use walrus_worker::meminfo;
 use crate::host::mount::{Mount, free_bytes};
 use crate::host::proc::MachineCpu;
 use crate::plan::profile::{natural_deployment, needs_warm_up};
-use crate::plan::{Plan, settings};
-use crate::run;
-use crate::run::estimate::{self, Estimate};
+use crate::plan::{Block, Plan, settings};
+use crate::results::case::Case;
+use crate::run::{self, Env, Task, estimate, setup};
 
 /// File descriptors needed for 1,000 topics and their clients.
 const DESCRIPTORS_MIN: u64 = 16_384;
@@ -27,6 +27,13 @@ const BUSY_PCT_MAX: f64 = 20.0;
 
 /// The heap of each broker of a Kafka cluster.
 const BROKER_BYTES: u64 = 1 << 30;
+/// The least memory of a producer or a consumer: its records or fetches, its buffers and its threads.
+const CLIENT_BYTES: u64 = 12 << 20;
+/// The least memory of a broker for each replica, and of a worker for each pair of a partition and a producer or group.
+const PARTITION_BYTES: u64 = 16 << 10;
+/// Descriptors of a client with its connection, and those that a process needs besides its clients and partitions.
+const CLIENT_DESCRIPTORS: u64 = 6;
+const OTHER_DESCRIPTORS: u64 = 200;
 
 /// A problem found by a preflight check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,28 +52,84 @@ fn warning(text: String) -> Finding {
     Finding { is_fatal: false, text }
 }
 
-/// Checks disk space, memory, file system, descriptor limit, CPU load and each system's settings.
-pub fn check(plan: &Plan, dir: &Path, tools: &Tools) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = descriptors().into_iter().chain(busy()).collect();
+/// Checks the machine, each system's settings, and that each case fits.
+pub fn check(plan: &Plan, env: &Env) -> Vec<Finding> {
+    let descriptors_max = raise_descriptor_limit();
+    let mut findings: Vec<Finding> = few_descriptors(descriptors_max).into_iter().chain(busy()).collect();
     // Remote clusters store nothing on this machine.
-    if tools.clusters.is_empty() {
-        findings.extend([disk(&estimate::of_plan(plan), dir), memory(plan), filesystem(dir)].into_iter().flatten());
-        findings.extend(profiles(plan, tools.systems_dir.as_deref()));
+    let is_local = env.tools.clusters.is_empty();
+    if is_local {
+        findings.extend([memory(plan), filesystem(&env.bench_dir)].into_iter().flatten());
+        findings.extend(profiles(plan, env.tools.systems_dir.as_deref()));
     }
-    findings
+
+    let mut problems = Vec::new();
+    for block in &plan.blocks {
+        let of_disk = is_local.then(|| disk(estimate::of_block(plan, block).held_bytes, &env.bench_dir)).flatten();
+        let of_size = size(block, is_local, meminfo::bytes("MemTotal"), descriptors_max);
+        let found = of_size.or(of_disk).into_iter().chain(unknown_settings(block, env));
+        problems.extend(found.map(|problem| block.places.locate(&problem)));
+    }
+    problems.dedup();
+    findings.into_iter().chain(problems.into_iter().map(fatal)).collect()
 }
 
-fn disk(estimate: &Estimate, dir: &Path) -> Option<Finding> {
-    let needed = estimate.held_bytes + 1e9;
+fn disk(held_bytes: f64, dir: &Path) -> Option<String> {
+    let needed = held_bytes + 1e9;
     let free = free_bytes(dir)? as f64;
     (free < needed).then(|| {
-        fatal(format!(
-            "{} has {:.1} GB free but {:.1} GB are needed; free some space or choose another directory with BENCH_DIR=",
-            dir.display(),
+        format!(
+            "a round needs up to {:.1} GB, but {} has {:.1} GB free; choose another directory with BENCH_DIR=, or write \
+             less, as with a lower `rate_per_s`, `round_s`, `retention_bytes` or `segment_bytes`",
+            needed / 1e9,
+            dir.parent().unwrap_or(dir).display(),
             free / 1e9,
-            needed / 1e9
-        ))
+        )
     })
+}
+
+/// Returns a problem if the clients and partitions of a block cannot fit, even on an otherwise idle machine.
+fn size(block: &Block, is_local: bool, memory_bytes: u64, descriptors_max: u64) -> Option<String> {
+    let case = &block.case;
+    let clients = u64::from(case.producers) + case.consumers();
+    let has_jvm = block.rows.iter().any(|row| needs_warm_up(&row.system));
+    let replicas = if is_local { case.partition_replicas() } else { 0 };
+    let streams = case.all_partitions() * u64::from(case.producers.div_ceil(case.topics) + case.groups);
+    let remedy = "lower `topics`, `partitions`, `producers`, `groups`, `members` or `nodes`";
+
+    let heaps = if has_jvm { u64::from(case.nodes) * BROKER_BYTES } else { 0 };
+    let needed = clients * CLIENT_BYTES + (replicas + streams) * PARTITION_BYTES + heaps;
+    if needed > memory_bytes {
+        let [needed, present] = [needed, memory_bytes].map(|bytes| bytes as f64 / 1e9);
+        return Some(format!(
+            "this case needs at least {needed:.1} GB of memory, but the machine has {present:.1}; {remedy}"
+        ));
+    }
+
+    // Kafka keeps a file open for each partition, and maps its two indexes.
+    let of_broker = if has_jvm { replicas / u64::from(case.nodes) } else { 0 };
+    let descriptors = of_broker.max(clients * CLIENT_DESCRIPTORS) + OTHER_DESCRIPTORS;
+    if descriptors > descriptors_max {
+        return Some(format!(
+            "this case opens {descriptors} files, but the limit is {descriptors_max}; raise ulimit -Hn, or {remedy}"
+        ));
+    }
+    let maps_max: u64 = std::fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()?;
+    (2 * of_broker > maps_max)
+        .then(|| format!("Kafka would map more files than vm.max_map_count allows; raise it, or {remedy}"))
+}
+
+/// Asks the systems of a block about each further setting of its case.
+fn unknown_settings(block: &Block, env: &Env) -> Vec<String> {
+    let problem = |(key, value): (String, serde_json::Value)| {
+        let case = Case { settings: String::new(), ..block.case.clone() }.with(&key, &value).ok()?;
+        block.rows.iter().find_map(|row| {
+            let system = registry::find(&env.tools, &row.system, row.deployment)?;
+            let setup = setup::setup(env, &Task { case: case.clone(), ..Task::new(block, row, 1, "") }).ok()?;
+            system.check_settings(&setup).err().map(|error| format!("`{key}` is refused: {error}"))
+        })
+    };
+    block.case.settings().into_iter().filter_map(problem).collect()
 }
 
 fn memory(plan: &Plan) -> Option<Finding> {
@@ -96,8 +159,8 @@ fn filesystem(dir: &Path) -> Option<Finding> {
     })
 }
 
-/// Raises the soft descriptor limit to the hard limit, and warns if that is still too low.
-fn descriptors() -> Option<Finding> {
+/// Raises the soft descriptor limit to the hard limit, and returns it.
+fn raise_descriptor_limit() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: both calls only read and write the struct that is passed.
     unsafe {
@@ -105,10 +168,13 @@ fn descriptors() -> Option<Finding> {
         limit.rlim_cur = limit.rlim_max;
         libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
     }
-    (limit.rlim_max < DESCRIPTORS_MIN).then(|| {
+    limit.rlim_max
+}
+
+fn few_descriptors(limit: u64) -> Option<Finding> {
+    (limit < DESCRIPTORS_MIN).then(|| {
         warning(format!(
-            "the open file limit is {}, but rows with many topics need {DESCRIPTORS_MIN}; raise `ulimit -Hn`",
-            limit.rlim_max
+            "the open file limit is {limit}, but rows with many topics need {DESCRIPTORS_MIN}; raise `ulimit -Hn`"
         ))
     })
 }
@@ -152,9 +218,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_and_a_memory_disk_are_fatal() {
-        let estimate = Estimate { seconds: 1.0, written_bytes: 1e18, held_bytes: 1e18 };
-        let found = disk(&estimate, Path::new("/"));
-        assert!(found.is_some_and(|f| f.is_fatal && f.text.contains("BENCH_DIR")));
+        assert!(disk(1e18, Path::new("/")).is_some_and(|problem| problem.contains("BENCH_DIR")));
         if Mount::of(Path::new("/dev/shm")).is_some_and(|mount| mount.kind == "tmpfs") {
             assert!(filesystem(Path::new("/dev/shm")).is_some_and(|f| f.is_fatal));
         }

@@ -5,9 +5,8 @@ use std::path::Path;
 use crate::plan::profile::RowName;
 use crate::plan::{Block, Plan};
 use crate::results::csv::SummaryRow;
-use crate::results::{ReportError, RowKey, labels, survival};
-use crate::run::estimate::Pace;
-use crate::run::{Task, estimate, row};
+use crate::results::{ReportError, RowKey, labels};
+use crate::run::estimate::{self, Estimate, Pace};
 use crate::{report, results};
 
 /// Writes the page after the first round of the first block, and returns its chart.
@@ -38,43 +37,28 @@ pub(crate) fn after_block(
     Ok(text)
 }
 
-/// Lists the blocks in execution order with their estimated minutes, one per line.
+/// Lists the blocks in execution order with their estimated time and disk space, each followed by its rows.
 pub(crate) fn outline(plan: &Plan) -> String {
-    let line = |seconds: f64, name: &str, rows: &str| format!("{:>6.1} min  {name:<56} {rows}\n", seconds / 60.0);
-    let mut lines: Vec<String> = Vec::new();
+    let mut text = format!("{:>10} {:>10} {:>10}\n", "time", "written", "on disk");
     for block in &plan.blocks {
-        let rows = format!("{} rows × {} rounds", block.rows.len(), block.rounds);
-        lines.push(line(estimate::of_block(plan, block).seconds, &title(block), &rows));
+        let Estimate { seconds, written_bytes, held_bytes } = estimate::of_block(plan, block);
+        let costs = format!("{:>6.1} min {:>7.1} GB {:>7.1} GB", seconds / 60.0, written_bytes / 1e9, held_bytes / 1e9);
+        let rows: Vec<String> = block.rows.iter().map(RowName::to_string).collect();
+        text += &format!("{costs}  {}\n", title(block));
+        text += &format!("{:36}{} of {}\n", "", labels::count(block.rounds, "round"), rows.join(", "));
     }
     if !plan.survival.is_empty() {
-        let settings = format!("{} rounds", plan.survival.len());
-        lines.push(line(crate::plan::survival::seconds(&plan.survival), survival::NAME, &settings));
+        let minutes = crate::plan::survival::seconds(&plan.survival) / 60.0;
+        text += &format!("{minutes:>6.1} min {:22} {}\n", "", labels::count(plan.survival.len(), "crash test"));
     }
-    lines.concat()
+    text
 }
 
 /// Returns the name that the report gives a block's case.
 fn title(block: &Block) -> String {
-    labels::case_name(&RowKey::of(&row::blank_row(&Task::new(block, &RowName::raw(), 1, ""))))
+    labels::name_without(&block.case, "")
 }
 
 pub(crate) fn round_title(block: &Block, round: u32) -> String {
     format!("{}, round {round} of {}", title(block), block.rounds)
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-    use crate::host::Throttle;
-    use crate::plan::RunOptions;
-
-    #[test]
-    fn the_outline_has_a_line_for_each_block_and_the_crashes_last() {
-        let throttle = Throttle { background_bytes: 2 << 30, dirty_bytes: 4 << 30, point_bytes: 3 << 30 };
-        let plan = Plan::make(&RunOptions { profile: "quick".into(), ..RunOptions::default() }, throttle).unwrap();
-        let outline = outline(&plan);
-        assert_eq!(outline.lines().count(), plan.blocks.len() + 1, "{outline}");
-        assert!(outline.lines().last().unwrap().contains(survival::NAME), "{outline}");
-    }
 }

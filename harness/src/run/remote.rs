@@ -65,6 +65,7 @@ impl Run<'_> {
             payload_bytes,
             is_burst: false,
             has_ramp: false,
+            fills_retention: false,
             quiet_per_s: None,
             ..self.task.load.clone()
         };

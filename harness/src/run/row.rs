@@ -18,6 +18,8 @@ use walrus_worker::verify::Verification;
 const SATURATED_SHARE: f64 = 0.85;
 /// One record in this many may lack the case's codec, because librdkafka does not compress a batch that would grow.
 const RECORDS_PER_UNCOMPRESSED: u64 = 100;
+/// A run in which more than one record in this many is rejected measures the errors, and not the system.
+const RECORDS_PER_REJECTED: u64 = 100;
 
 impl Run<'_> {
     /// Fills in the summary row and the latency rows.
@@ -25,8 +27,8 @@ impl Run<'_> {
         let task = self.task;
         let row = &mut outcome.summary;
         rates(row, drained);
-        if drained.records == 0 && row.error.is_empty() {
-            row.error = "no record was acknowledged".into();
+        if let Some(why) = measured_nothing(task.case.kind, drained).filter(|_| row.error.is_empty()) {
+            row.error = why;
         }
         // A short run may be over within its first interval.
         row.peak_records_per_s = peak(&outcome.throughput).map(|best| best.max(row.records_per_s));
@@ -77,6 +79,22 @@ impl Run<'_> {
             row.error = "the device saw no flush, so the writes were not fsynced".into();
             row.flags.add(Flag::Disproved);
         }
+    }
+}
+
+/// Returns a reason if the figures of a run would not show what its case says.
+fn measured_nothing(kind: Kind, drained: &Drained) -> Option<String> {
+    let Drained { records, rejected, .. } = *drained;
+    // A failover causes errors on purpose, and a queue counts refused acknowledgements.
+    let may_reject = matches!(kind, Kind::Failover | Kind::Queue);
+    if records == 0 {
+        Some("no record was acknowledged".into())
+    } else if rejected > records / RECORDS_PER_REJECTED && !may_reject {
+        Some(format!("{rejected} records were rejected, and only {records} acknowledged"))
+    } else if kind.is_end_to_end() && drained.latency_us.is_empty() {
+        Some("no record was sent after the warm-up; raise rate_per_s or round_s".into())
+    } else {
+        None
     }
 }
 
@@ -189,7 +207,7 @@ pub(super) fn record_verification(
     // These violate no guarantee, but the row did not measure what its case says.
     if row.case.kind == Kind::Compaction && stored.unacked_stored > 0 {
         row.error = format!("compaction left {} overwritten records", stored.unacked_stored);
-    } else if stored.without_codec > stored.records / RECORDS_PER_UNCOMPRESSED {
+    } else if row.case.has_compressible_batches() && stored.without_codec > stored.records / RECORDS_PER_UNCOMPRESSED {
         row.error = format!("{} records are not stored with the case's codec", stored.without_codec);
     } else {
         row.verified = true;
@@ -235,6 +253,15 @@ mod tests {
     }
 
     #[test]
+    fn a_run_fails_if_many_records_were_rejected_or_none_was_timed() {
+        let fails = |kind, rejected| {
+            measured_nothing(kind, &Drained { records: 1000, rejected, ..Drained::default() }).is_some()
+        };
+        assert_eq!([fails(Kind::Burst, 10), fails(Kind::Burst, 11), fails(Kind::Failover, 11)], [false, true, false]);
+        assert!(fails(Kind::Tail, 0));
+    }
+
+    #[test]
     fn only_a_fixed_rate_that_needs_nearly_all_cores_is_saturated() {
         let mut row = plain_row("writes-burst", "kafka", "tuned", 1e5);
         row.cpu_s_per_million_client = Some(6.0);
@@ -252,6 +279,7 @@ mod tests {
     fn outcome(kind: Kind, guarantees: Guarantees, stored: &Verification, followed: &Verification) -> (bool, bool) {
         let mut row = SummaryRow::default();
         row.case.kind = kind;
+        row.case.compressible_pct = 50;
         record_verification(&mut row, guarantees, stored, followed);
         (row.is_valid(), row.is_disproved())
     }

@@ -236,7 +236,7 @@ impl<'a> Session<'a> {
     fn run_row(&mut self, block: &Block, task: &Task) -> Result<(), SessionError> {
         let label = format!("{} {} {}", task.workload, task.row.system, task.row.variant);
         let turn = format!("{}: {}", progress::round_title(block, task.round), labels::system_name(&task.row.system));
-        let is_first = self.begun.insert((task.workload.clone(), task.case.key(), task.row.clone()));
+        let is_first = self.begun.insert((task.workload.clone(), task.case.id(), task.row.clone()));
         let may_warm_up = is_first && self.needs_warm_up(&task.row);
         self.progress.set_message(if may_warm_up { format!("{turn}, with its warm-up") } else { turn });
         if self.has_result(&task.run_id) {
@@ -325,17 +325,13 @@ fn progress_line(label: &str, row: &SummaryRow) -> String {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::collections::HashMap;
-
-    use walrus_drivers::Tools;
-
     use super::*;
     use crate::host::Throttle;
     use crate::plan::RunOptions;
     use crate::results::fixture::plain_row;
 
     fn env(dir: &Path) -> Env {
-        Env { bench_dir: dir.to_owned(), tools: Tools::default(), device: None, raw_settings: HashMap::new(), cores: 2 }
+        Env { bench_dir: dir.to_owned(), cores: 2, ..Env::default() }
     }
 
     fn plan(profile: &str) -> Plan {
@@ -416,8 +412,8 @@ mod tests {
                 .map(|task| task.kill)
                 .collect()
         };
-        assert_eq!(kills("kafka"), [false, false, false, false, true]);
-        assert_eq!(kills("walrus-kafka"), [true, false, false, false, true]);
+        assert_eq!(kills("kafka"), [false, false, false, false, false, true]);
+        assert_eq!(kills("walrus-kafka"), [true, true, true, true, false, true]);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Builds the driver configuration for a run: topics, settings and in-flight limits.
 
-use walrus_drivers::{Deployment, Setup};
+use serde::Deserialize;
+use walrus_drivers::{Deployment, Setup, registry};
 
 use super::{Env, Task};
 use crate::error::RunError;
@@ -16,7 +17,14 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     if !case.system_producer {
         settings.retain(|name, _| name.split('.').next() != Some("producer"));
     }
+    if let Some(segment_bytes) = case.segment_bytes
+        && let Some(toml::Value::Integer(batch_bytes)) = settings.get_mut("producer.batch.size")
+    {
+        // Kafka rejects a batch that is larger than a segment.
+        *batch_bytes = (segment_bytes / 2).cast_signed().min(*batch_bytes);
+    }
     settings.extend(case.producer_settings());
+    add_further_settings(&mut settings, task);
 
     // The quiet topic is the last one, and has a producer of its own.
     let quiet = u32::from(task.load.quiet_per_s.is_some());
@@ -35,6 +43,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         replicas: cluster.map_or(case.replicas, |cluster| cluster.replicas),
         partitions: case.partitions,
         has_keys: case.keys.is_some(),
+        key_skew: case.key_skew(),
         codec: case.codec,
         assignor: case.assignor,
         retention_bytes: case.retention_bytes,
@@ -44,6 +53,28 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         has_slow_fsync: case.slow_fsync,
         usage: case.usage(),
     })
+}
+
+/// Adds those of the case's further settings that concern the row, under the names that its driver uses.
+fn add_further_settings(settings: &mut toml::Table, task: &Task) {
+    let server = registry::driver(&task.row.system).map(|driver| driver.server_name().to_owned()).unwrap_or_default();
+    for (key, value) in task.case.settings() {
+        let value = toml::Value::deserialize(value).expect("the value came from TOML");
+        match key.split_once('.').expect("a setting has a prefix") {
+            ("producer", _) => settings.extend([(key, value)]),
+            ("consumer", name) => settings.extend([(format!("member.{name}"), value.clone()), (key, value)]),
+            ("kafka", name @ "heap_mb") | ("rocksdb", name) if key.starts_with(&format!("{server}.")) => {
+                settings.insert(name.to_owned(), value);
+            }
+            ("kafka", name) if server == "kafka" => settings.extend([(format!("broker.{name}"), value)]),
+            ("walrus", flag) if server.starts_with("walrus") => {
+                if let toml::Value::Table(flags) = settings.entry("server").or_insert(toml::Table::new().into()) {
+                    flags.insert(flag.replace('-', "_"), value);
+                }
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Returns the settings that the system's file has for the task.
@@ -86,21 +117,21 @@ fn subtables(case: &Case) -> impl Iterator<Item = String> {
 #[cfg(feature = "kafka")]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::collections::HashMap;
-
     use walrus_drivers::{Guarantees, Tools, registry};
 
     use super::*;
+    use crate::plan::Block;
     use crate::plan::profile::RowName;
-    use crate::plan::{Block, workload};
+    use crate::results::fixture::case_of;
 
     /// Returns the setup of a workload's first case, under a name that says nothing.
     fn setup_of(workload: &str, row: &str) -> Setup {
-        let (case, _) = workload::find(workload, &[]).unwrap().cases.remove(0);
-        let block = Block { workload: "mine".into(), case, rows: Vec::new(), rounds: 1, has_ceilings: false };
-        let tools = Tools::default();
-        let env = Env { bench_dir: "/nowhere".into(), tools, device: None, raw_settings: HashMap::new(), cores: 2 };
-        setup(&env, &Task::new(&block, &RowName::parse(row).unwrap(), 1, "")).unwrap()
+        setup_with(case_of(workload, 0), row)
+    }
+
+    fn setup_with(case: Case, row: &str) -> Setup {
+        let block = Block { workload: "mine".into(), case, ..Block::default() };
+        setup(&Env::default(), &Task::new(&block, &RowName::parse(row).unwrap(), 1, "")).unwrap()
     }
 
     #[test]
@@ -116,6 +147,24 @@ mod tests {
         let small_batches = producer("read-backlog");
         assert_eq!(small_batches["producer.batch.size"].as_integer(), Some(16_384));
         assert_eq!(small_batches["producer.linger.ms"].as_integer(), Some(5), "the other settings stay");
+
+        let small_segments = setup_with(Case { segment_bytes: Some(1 << 20), ..Case::default() }, "kafka/tuned");
+        assert_eq!(small_segments.settings["producer.batch.size"].as_integer(), Some(1 << 19));
+    }
+
+    #[test]
+    fn a_further_setting_reaches_only_the_system_that_it_names() {
+        let keys = ["producer.retries", "kafka.num.io.threads", "walrus.max_connections", "rocksdb.max_open_files"];
+        let case = keys.iter().fold(Case::default(), |case, key| case.with(key, &77.into()).unwrap());
+        for (row, expected) in [
+            ("kafka/tuned", &["broker.num.io.threads", "producer.retries"][..]),
+            ("walrus-kafka/tuned", &["producer.retries", "server"]),
+            ("rocksdb/batch-tuned", &["max_open_files", "producer.retries"]),
+        ] {
+            let mut settings = setup_with(case.clone(), row).settings;
+            settings.retain(|_, value| value.to_string().split(' ').any(|word| word.trim_end_matches(',') == "77"));
+            assert_eq!(settings.keys().collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{Codec, Queue, Server, Setup, System, Usage};
+use walrus_drivers::{Codec, Durability, Queue, Server, Setup, System, Usage};
 
 use crate::error::{RunError, check_stop};
 use crate::host::jit::{self, Jit};
@@ -64,7 +64,17 @@ impl Part {
     fn new(system: &dyn System, mut setup: Setup, load: Load, name: &str) -> Part {
         setup.topics = (0..setup.topics.len().min(10)).map(|topic| format!("warm-{name}-{topic}")).collect();
         let payload_bytes = load.rate_per_s.is_none().then(|| ROUND_BYTES / u64::from(setup.replicas));
-        let load = Load { payload_bytes, has_ramp: false, quiet_per_s: None, kill_at_s: None, ..load };
+        // With fewer topics than the row, some members would get no partition.
+        let members = load.members.min(setup.topics.len() as u32 * setup.partitions);
+        let load = Load {
+            payload_bytes,
+            members,
+            has_ramp: false,
+            fills_retention: false,
+            quiet_per_s: None,
+            kill_at_s: None,
+            ..load
+        };
         Part { spec: spec(system, setup, Job::Load(load)), command: None, compacted_bytes: None }
     }
 
@@ -82,7 +92,8 @@ impl Part {
             ..plain
         };
         // The producer lingers, so only a fixed rate makes it send many requests.
-        let load = Load { body: Body::HalfZeros, rate_per_s: Some(KEYED_PER_S), groups: 1, ..load };
+        let load =
+            Load { body: Body::Padded { zeros_pct: 50 }, rate_per_s: Some(KEYED_PER_S), groups: 1, members: 2, ..load };
         Part::new(system, setup, load, "keyed")
     }
 
@@ -144,7 +155,9 @@ impl WarmUp {
             topics: vec![String::new(); topics as usize],
             producers: topics,
             partitions: 1,
+            durability: Durability::PageCache,
             has_keys: false,
+            key_skew: None,
             codec: None,
             assignor: None,
             one_in_flight: true,
@@ -155,7 +168,8 @@ impl WarmUp {
             usage: Usage::Plain,
             ..setup.clone()
         };
-        let plain_load = Load { record_bytes: load.record_bytes, seconds, tail: !is_failover, ..Load::default() };
+        let plain_load =
+            Load { record_bytes: Case::default().record_bytes(), seconds, tail: !is_failover, ..Load::default() };
         let plain = |word| Part::new(system, plain_setup(word), plain_load.clone(), word);
         let keyed = || Part::keyed(system, plain_setup("keyed"), plain_load.clone());
         match (is_failover, &setup.security_dir) {

@@ -1,7 +1,7 @@
 //! Consumers that follow the end of the log during a load. They verify every record, and time it in an open loop.
 //!
-//! Producers wait while the slowest consumer is too far behind. Retention therefore never has a right to delete a
-//! record that is still unread, and throughput counts only what the consumers can also read.
+//! In a closed loop or with retention, producers wait while the slowest consumer is too far behind. Throughput therefore
+//! counts only what the consumers can also read, and retention never has a right to delete a record that is still unread.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -11,16 +11,16 @@ use std::time::{Duration, Instant, SystemTime};
 use walrus_drivers::{Consumer, DriverError, GroupMember, Session, Setup};
 
 use super::read::{FETCH_WAIT, IDLE_TIMEOUT};
+use crate::assignment::{Assignment, Route};
 use crate::histogram::Latencies;
 use crate::load::Schedule;
 use crate::protocol::Load;
-use crate::record::Assignment;
 use crate::verify::{AckedSet, TopicVerifier, Verification};
 
-/// Members of each consumer group.
-const MEMBERS: usize = 2;
-/// Maximum number of records by which a group may be behind in a partition.
-const LAG_MAX: u64 = 4096;
+/// A group may be behind by this many of the producers' windows, so that they do not wait for consumers that keep up.
+const LAG_WINDOWS: u64 = 4;
+/// It may always be behind by this many bytes in each partition, if the retention allows that.
+const LAG_BYTES_MIN: u64 = 4 << 20;
 /// Timeout for the groups to become stable.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval at which the consumers' state is polled before and after the load.
@@ -36,10 +36,8 @@ pub(super) struct Followers {
     partitions: Vec<Vec<Followed>>,
     /// The number of partitions that each consumer reads.
     assigned: Vec<AtomicUsize>,
-    /// Records that all producers together may be ahead.
-    lead_max: u64,
-    /// Records that the producers have reserved with [`Self::may_send`].
-    reserved: AtomicU64,
+    /// Records by which a producer may be ahead in a partition, if there is a limit.
+    lead_max: Option<u64>,
     pub(super) schedule: OnceLock<Schedule>,
     is_stopped: AtomicBool,
 }
@@ -49,7 +47,8 @@ pub(super) struct Followers {
 struct Followed {
     /// Contended only while a rebalance moves the partition.
     verifier: Mutex<TopicVerifier>,
-    records: AtomicU64,
+    /// For each producer of the partition, the sequence after the last record that was read.
+    reached: Vec<AtomicU64>,
 }
 
 impl Followed {
@@ -63,20 +62,26 @@ impl Followers {
         let assignment = Assignment::of(setup);
         let names = setup.partition_names();
         let groups = load.groups.max(u32::from(load.tail)) as usize;
-        let consumers = if load.groups > 0 { MEMBERS } else { names.len() };
+        let consumers = if load.groups > 0 { load.members as usize } else { names.len() };
         let followed = |(topic, name): (usize, &String)| Followed {
-            verifier: Mutex::new(TopicVerifier::live(assignment, topic, name)),
-            records: AtomicU64::new(0),
+            verifier: Mutex::new(TopicVerifier::live(&assignment, topic, name)),
+            reached: assignment.producers_of(topic).map(|_| AtomicU64::new(0)).collect(),
         };
-        let lag_max = setup.retention_bytes.map(|bytes| LAG_MAX.min(bytes / load.record_bytes.max as u64));
+
+        let producers = assignment.producers_per_topic();
+        let lag_bytes =
+            LAG_BYTES_MIN.max(LAG_WINDOWS * setup.in_flight_bytes * producers / u64::from(setup.partitions));
+        // The other half of the retention covers the records that a producer sends between two checks.
+        let lag_bytes = setup.retention_bytes.map_or(lag_bytes, |bytes| lag_bytes.min(bytes / 2));
+        let has_limit = groups > 0 && (load.rate_per_s.is_none() || setup.retention_bytes.is_some());
+
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Followers {
-            assignment,
             group_prefix: (load.groups > 0).then(|| format!("{}-{}", setup.topics[0], now.as_millis())),
             partitions: (0..groups).map(|_| names.iter().enumerate().map(followed).collect()).collect(),
             assigned: (0..groups * consumers).map(|_| AtomicUsize::new(0)).collect(),
-            lead_max: lag_max.map_or(u64::MAX, |records| records * names.len() as u64),
-            reserved: AtomicU64::new(0),
+            lead_max: has_limit.then(|| lag_bytes / producers / load.record_bytes.max as u64),
+            assignment,
             schedule: OnceLock::new(),
             is_stopped: AtomicBool::new(false),
         }
@@ -87,14 +92,14 @@ impl Followers {
         self.assigned.len()
     }
 
-    /// Reserves the right to send `records` more records, unless the consumers are too far behind. Producers write to
-    /// the partitions in turn, so the partition with the fewest records read is the one that lags most.
-    pub(super) fn may_send(&self, records: u64) -> bool {
-        let slowest = self.partitions.iter().flatten().map(|followed| followed.records.load(Relaxed)).min();
-        let Some(slowest) = slowest else { return true };
-        let sent_max = (slowest * u64::from(self.assignment.topics)).saturating_add(self.lead_max);
-        let reserve = |reserved: u64| Some(reserved + records).filter(|sent| *sent <= sent_max);
-        self.reserved.fetch_update(Relaxed, Relaxed, reserve).is_ok()
+    /// Returns false if any group is too far behind `producer`, which has sent `sent` records along `route`.
+    pub(super) fn may_send(&self, producer: u32, route: &Route, sent: u64) -> bool {
+        let Some(lead_max) = self.lead_max else { return true };
+        let place = self.assignment.place_of(producer);
+        (0..route.slots()).all(|slot| {
+            let needed = route.count_before(slot, sent).saturating_sub(lead_max);
+            self.partitions.iter().all(|group| group[route.partition(slot)].reached[place].load(Relaxed) >= needed)
+        })
     }
 
     /// Runs one consumer until [`Self::stop`], and returns its end-to-end latencies. A failure stops all consumers.
@@ -104,7 +109,10 @@ impl Followers {
 
     fn consume(&self, session: &dyn Session, consumer: usize) -> Result<Latencies, DriverError> {
         let (group, mut member) = match &self.group_prefix {
-            Some(prefix) => (consumer / MEMBERS, session.join(&format!("{prefix}-{}", consumer / MEMBERS))?),
+            Some(prefix) => {
+                let group = consumer % self.partitions.len();
+                (group, session.join(&format!("{prefix}-{group}"))?)
+            }
             None => (0, Box::new(Alone(consumer, session.consumer(consumer, true)?)) as Box<dyn GroupMember>),
         };
         let mut latencies = Latencies::default();
@@ -115,12 +123,9 @@ impl Followers {
             }
             let records = member.fetch(FETCH_WAIT, &mut |topic, record| {
                 let followed = &self.partitions[group][topic];
-                let Some(header) = followed.verifier().accept(record) else { return };
-                followed.records.fetch_add(1, Relaxed);
+                let Some((header, number)) = followed.verifier().accept(record) else { return };
+                followed.reached[self.assignment.place_of(header.producer)].fetch_max(header.sequence + 1, Relaxed);
                 let Some(schedule) = self.schedule.get() else { return };
-                let topics = self.assignment.topics_of(header.producer);
-                let slot = self.assignment.slot_of(topic);
-                let number = header.sequence * topics + slot;
                 if let Some(latency) = schedule.latency(header.producer, number, Instant::now()) {
                     latencies.record(latency);
                 }
@@ -153,7 +158,7 @@ impl Followers {
         let mut seen_at = Instant::now();
         while !self.is_stopped() && seen_at.elapsed() < IDLE_TIMEOUT && !all().all(|one| one.verifier().is_complete()) {
             std::thread::sleep(POLL_INTERVAL);
-            let records = all().map(|followed| followed.records.load(Relaxed)).sum();
+            let records = all().flat_map(|followed| &followed.reached).map(|reached| reached.load(Relaxed)).sum();
             if records > seen {
                 seen = records;
                 seen_at = Instant::now();

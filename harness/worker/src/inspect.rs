@@ -10,9 +10,10 @@ use walrus_drivers::{Ack, DriverError, Session, Setup};
 
 use super::read::{FETCH_WAIT, IDLE_TIMEOUT, for_each_topic};
 use super::{WorkerError, send_event};
+use crate::assignment::Assignment;
 use crate::protocol::Event;
 use crate::record;
-use crate::record::{Assignment, Checker, HEADER_BYTES, Header, Pool, RecordBytes};
+use crate::record::{Checker, HEADER_BYTES, Header, Pool, RecordBytes};
 use crate::verify::{AckedSet, TopicVerifier, Verification};
 
 /// The producer id of marker records. No real producer has it.
@@ -34,7 +35,7 @@ pub(super) fn run(setup: &Setup, session: &dyn Session, acked_sets: &[AckedSet])
     send_event(&Event::Serving)?;
     let (found, all) = mpsc::channel();
     for_each_topic(topics, threads, |topic| {
-        let mut verifier = TopicVerifier::new(assignment, topic, &setup.topics[topic], acked_sets);
+        let mut verifier = TopicVerifier::new(&assignment, topic, &setup.topics[topic], acked_sets);
         read_to_marker(session, topic, &mut verifier)?;
         let _ = found.send(verifier.finish());
         Ok(())

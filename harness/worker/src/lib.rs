@@ -51,6 +51,7 @@
 //! `latency_us` holds pairs of percentile and µs at [`crate::histogram::PERCENTILES`].
 
 pub mod acks;
+pub mod assignment;
 mod follow;
 pub mod histogram;
 mod inspect;

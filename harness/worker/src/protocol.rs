@@ -89,9 +89,12 @@ pub struct Load {
     pub tail: bool,
     /// Number of consumer groups that follow the topics instead.
     pub groups: u32,
-    /// Whether a ramp precedes the measured `seconds`: see [`crate::ramp`] for a closed loop. An open loop
-    /// fills the retention before `go`.
+    /// Members of each group.
+    pub members: u32,
+    /// Whether a ramp precedes the measured `seconds` of a closed loop. See [`crate::ramp`].
     pub has_ramp: bool,
+    /// Whether the producers fill the retention before `go`.
+    pub fills_retention: bool,
     /// Makes the last producer send this many records per second beside a closed loop.
     pub quiet_per_s: Option<f64>,
     /// Seconds until the harness kills a node. If set, the worker samples every 100 ms and reports the longest pause in
@@ -99,13 +102,6 @@ pub struct Load {
     pub kill_at_s: Option<f64>,
     /// Path of the ack log, for a worker that will be killed.
     pub ack_log: Option<PathBuf>,
-}
-
-impl Load {
-    /// Returns true for a closed loop that is measured after a ramp.
-    pub fn has_closed_ramp(&self) -> bool {
-        self.has_ramp && self.rate_per_s.is_none()
-    }
 }
 
 /// A message from a worker, sent as one line of JSON.

@@ -9,9 +9,9 @@ use walrus_drivers::{Consumer, DriverError, Session, Setup};
 use super::keys::Keys;
 use super::write::with_samples;
 use super::{WorkerError, ready};
+use crate::assignment::Assignment;
 use crate::load::Progress;
 use crate::protocol::Drained;
-use crate::record::Assignment;
 use crate::verify::{AckedSet, TopicVerifier, Verification};
 
 /// If no record arrives for this long, the remaining ones count as missing.
@@ -58,6 +58,7 @@ pub(super) fn verify(
     kept_min: Option<u64>,
 ) -> Result<Verification, WorkerError> {
     let names = setup.partition_names();
+    let assignment = Assignment::of(setup);
     let keys = Keys::of(setup);
     let survivors = keys.map(|keys| [keys.survivors(&acked_sets[0])]);
     let acked_sets = survivors.as_ref().map_or(acked_sets, |survivors| survivors);
@@ -67,7 +68,7 @@ pub(super) fn verify(
     let (found, all) = mpsc::channel();
     for_each_topic(names.len(), threads, |topic| {
         let read = |is_trimmed| {
-            let verifier = TopicVerifier::new(Assignment::of(setup), topic, &names[topic], acked_sets);
+            let verifier = TopicVerifier::new(&assignment, topic, &names[topic], acked_sets);
             read_topic(session, topic, verifier, keys, is_trimmed)
         };
         let mut verification = match kept_min {

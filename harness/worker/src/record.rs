@@ -13,12 +13,10 @@
 //! clock starts, so only the header is computed per record. The header can serve as the record's key. In a topic with
 //! several partitions, the name is that of the partition.
 
-use walrus_drivers::{Codec, Setup};
+use walrus_drivers::Codec;
 
 /// Size of the producer, sequence and check fields.
 pub const HEADER_BYTES: usize = walrus_drivers::KEY_BYTES;
-/// The factor by which a codec shrinks [`Body::HalfZeros`], at best.
-const HALF_ZEROS_RATIO: u64 = 2;
 
 /// Maximum memory of one producer's pool.
 const POOL_BYTES_MAX: usize = 8 << 20;
@@ -38,60 +36,6 @@ impl RecordBytes {
     /// Returns the mean size in bytes.
     pub fn mean(self) -> f64 {
         (self.min + self.max) as f64 / 2.0
-    }
-}
-
-/// Which producers write to which topics: producer p of P owns the topics p, p+P, p+2P … of T;
-/// with more producers than topics, producer p writes to topic p mod T.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Assignment {
-    /// Number of producers (P).
-    pub producers: u32,
-    /// Number of topics (T).
-    pub topics: u32,
-    /// Makes every producer write to all topics, which are then the partitions of the real ones.
-    pub is_shared: bool,
-}
-
-impl Assignment {
-    pub fn of(setup: &Setup) -> Assignment {
-        let topics = setup.topics.len() as u32 * setup.partitions;
-        Assignment { producers: setup.producers, topics, is_shared: setup.is_partitioned() }
-    }
-
-    /// Returns the number of topics, k, that `producer` writes to round-robin. Its record with sequence number n goes
-    /// to slot n mod k, with the per-topic sequence n div k.
-    pub fn topics_of(self, producer: u32) -> u64 {
-        if self.is_shared {
-            return u64::from(self.topics);
-        }
-        if producer >= self.topics {
-            return 1;
-        }
-        u64::from((self.topics - producer).div_ceil(self.producers))
-    }
-
-    /// Returns the topic index in the given slot of `producer`.
-    pub fn topic(self, producer: u32, slot: u64) -> usize {
-        if self.is_shared {
-            return slot as usize;
-        }
-        (u64::from(producer % self.topics) + slot * u64::from(self.producers)) as usize
-    }
-
-    /// Returns the producers that write to `topic`.
-    pub fn producers_of(self, topic: usize) -> impl Iterator<Item = u32> {
-        if self.is_shared {
-            return (0..self.producers).step_by(1);
-        }
-        let first = topic as u32 % self.producers;
-        let step = if self.producers > self.topics { self.topics } else { self.producers };
-        (first..self.producers).step_by(step as usize)
-    }
-
-    /// Returns the slot of `topic` in its producers' round-robin order.
-    pub fn slot_of(self, topic: usize) -> u64 {
-        if self.is_shared { topic as u64 } else { topic as u64 / u64::from(self.producers) }
     }
 }
 
@@ -147,10 +91,11 @@ pub fn peek(record: &[u8]) -> Option<Header> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Body {
+    /// Random bytes from a small pool, for producers that do not compress.
     #[default]
     Random,
-    /// Random bytes, and then as many zeros.
-    HalfZeros,
+    /// Random bytes, and then zeros that make up this percentage of the body.
+    Padded { zeros_pct: u32 },
     /// An order in JSON with random fields, cut off at the record's length. A codec's speed and quality show on
     /// text, and not on zeros.
     Json,
@@ -159,17 +104,23 @@ pub enum Body {
 impl Body {
     /// Returns the factor by which `codec` is known to shrink such records. The one for JSON depends on the codec, so
     /// it counts as 1.
-    pub fn compression_ratio(self, codec: Option<Codec>) -> u64 {
-        if self == Body::HalfZeros && codec.is_some() { HALF_ZEROS_RATIO } else { 1 }
+    pub fn compression_ratio(self, codec: Option<Codec>) -> f64 {
+        match (self, codec) {
+            (Body::Padded { zeros_pct }, Some(_)) => 100.0 / f64::from(100 - zeros_pct),
+            _ => 1.0,
+        }
     }
 
     fn generate(self, len: usize, random: &mut Random) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(len);
-        let filled = if self == Body::HalfZeros { len / HALF_ZEROS_RATIO as usize } else { len };
+        let filled = match self {
+            Body::Padded { zeros_pct } => len * (100 - zeros_pct as usize) / 100,
+            Body::Random | Body::Json => len,
+        };
         while bytes.len() < filled {
             match self {
                 Body::Json => bytes.extend_from_slice(order(random).as_bytes()),
-                Body::Random | Body::HalfZeros => bytes.extend_from_slice(&random.next().to_le_bytes()),
+                Body::Random | Body::Padded { .. } => bytes.extend_from_slice(&random.next().to_le_bytes()),
             }
         }
         bytes.resize(len, 0);
@@ -342,25 +293,5 @@ mod tests {
         assert_eq!(pool.bytes_before(3000), sum);
         let mean = pool.bytes_before(1024) as f64 / 1024.0;
         assert!((mean - SIZES.mean()).abs() < 1.0, "{mean}");
-    }
-
-    #[test]
-    fn the_producer_to_topic_mapping_matches_its_inverse() {
-        for (producers, topics) in [(10, 10), (10, 1000), (64, 10), (3, 10), (1, 1), (10, 1), (2, 16)] {
-            let assignment = Assignment { producers, topics, is_shared: topics == 16 };
-            let mut pairs = Vec::new();
-            for producer in 0..producers {
-                for slot in 0..assignment.topics_of(producer) {
-                    let topic = assignment.topic(producer, slot);
-                    assert_eq!(assignment.slot_of(topic), slot);
-                    pairs.push((topic, producer));
-                }
-            }
-            let by_topic: Vec<_> = (0..topics as usize)
-                .flat_map(|topic| assignment.producers_of(topic).map(move |p| (topic, p)))
-                .collect();
-            pairs.sort_unstable();
-            assert_eq!(pairs, by_topic, "{producers} producers, {topics} topics");
-        }
     }
 }

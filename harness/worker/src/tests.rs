@@ -6,7 +6,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use walrus_drivers::{Ack, Consumer, DriverError, GroupMember, Guarantees, KEY_BYTES, Producer, Session, Setup, Usage};
+use walrus_drivers::{
+    Ack, Consumer, DriverError, GroupMember, Guarantees, KEY_BYTES, KeySkew, Producer, Session, Setup, Usage,
+};
 
 use super::protocol::Load;
 use super::record::{Checker, Header, Pool, RecordBytes};
@@ -199,7 +201,7 @@ fn run(groups: u32, fault: Fault, fault_at: usize, kept: usize) -> (Verification
     let setup = setup();
     let broker = broker(fault, fault_at, kept);
     let payload_bytes = Some((WRITTEN * PARTITIONS * SIZES.max) as u64);
-    let load = Load { record_bytes: SIZES, payload_bytes, groups, seconds: Some(60.0), ..Load::default() };
+    let load = Load { record_bytes: SIZES, payload_bytes, groups, members: 2, seconds: Some(60.0), ..Load::default() };
     let drained = write::run(&setup, &broker, &load, || Ok(true)).unwrap();
     (drained.followed, read::verify(&setup, &broker, &drained.acked_sets, 2, Some(KEPT as u64)).unwrap())
 }
@@ -237,6 +239,21 @@ fn reading_back_finds_faults_in_the_retained_records() {
     assert_eq!(stored(Fault::Alter).altered, 1);
     assert_eq!(stored(Fault::Reorder).reordered, 1);
     assert_eq!(stored(Fault::Invent).never_sent, 1);
+}
+
+#[test]
+fn skewed_keys_load_the_partitions_unevenly_and_a_lost_record_is_still_found() {
+    for (fault_at, missing) in [(usize::MAX, 0), (1, 1)] {
+        let setup = Setup { key_skew: Some(KeySkew { keys: 1000, exponent: 2.0 }), retention_bytes: None, ..setup() };
+        let broker = broker(Fault::Lose, fault_at, usize::MAX);
+        let load = Load { record_bytes: SIZES, payload_bytes: Some(1 << 20), groups: 1, members: 2, ..Load::default() };
+        let drained = write::run(&setup, &broker, &load, || Ok(true)).unwrap();
+        let stored = read::verify(&setup, &broker, &drained.acked_sets, 2, None).unwrap();
+        assert_eq!([drained.followed.missing, stored.missing], [missing; 2]);
+
+        let sizes = broker.partitions.iter().map(|partition| partition.lock().unwrap().records.len() as u64);
+        assert!(sizes.max().unwrap() > stored.records / 2);
+    }
 }
 
 #[test]

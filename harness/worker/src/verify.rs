@@ -12,7 +12,8 @@ use walrus_drivers::Guarantees;
 
 use crate::acks;
 use crate::acks::Ranges;
-use crate::record::{Assignment, Checker, Header};
+use crate::assignment::{Assignment, Route};
+use crate::record::{Checker, Header};
 
 /// The records that one producer sent, and which of them were acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,8 +21,7 @@ pub struct AckedSet {
     pub producer: u32,
     /// The sequence numbers `0..sent` were sent.
     pub sent: u64,
-    /// Acknowledged sequence numbers as sorted, half-open ranges. [`Assignment::topics_of`] describes how they map to
-    /// topics.
+    /// Acknowledged sequence numbers as sorted, half-open ranges. [`Route`] maps them to partitions.
     pub acked: Ranges,
 }
 
@@ -105,8 +105,8 @@ pub struct TopicVerifier {
 #[derive(Debug)]
 struct Stream {
     acked_set: AckedSet,
-    topics: u64,
-    slot: u64,
+    route: Route,
+    slot: usize,
     /// The next expected sequence.
     next: u64,
     /// Sequences below `next` that were not seen.
@@ -115,24 +115,18 @@ struct Stream {
 
 impl TopicVerifier {
     /// Creates a verifier for the topic with this index and name.
-    pub fn new(assignment: Assignment, topic: usize, name: &str, acked_sets: &[AckedSet]) -> TopicVerifier {
-        let slot = assignment.slot_of(topic);
-        let streams = assignment
-            .producers_of(topic)
-            .filter_map(|producer| acked_sets.iter().find(|acked_set| acked_set.producer == producer))
-            .map(|acked_set| Stream {
-                acked_set: acked_set.clone(),
-                topics: assignment.topics_of(acked_set.producer),
-                slot,
-                next: 0,
-                gaps: Ranges::new(),
-            })
-            .collect();
+    pub fn new(assignment: &Assignment, topic: usize, name: &str, acked_sets: &[AckedSet]) -> TopicVerifier {
+        let stream = |producer| {
+            let acked_set = acked_sets.iter().find(|acked_set| acked_set.producer == producer)?.clone();
+            let route = assignment.route(producer);
+            Some(Stream { acked_set, slot: route.slot_of(topic), route, next: 0, gaps: Ranges::new() })
+        };
+        let streams = assignment.producers_of(topic).filter_map(stream).collect();
         TopicVerifier { checker: Checker::new(name), streams, found: Verification::default() }
     }
 
     /// Creates a verifier for a topic that is still being written. It accepts every sequence until [`Self::learn`].
-    pub fn live(assignment: Assignment, topic: usize, name: &str) -> TopicVerifier {
+    pub fn live(assignment: &Assignment, topic: usize, name: &str) -> TopicVerifier {
         let all = |producer| AckedSet { producer, sent: u64::MAX, acked: vec![(0, u64::MAX)] };
         TopicVerifier::new(assignment, topic, name, &assignment.producers_of(topic).map(all).collect::<Vec<_>>())
     }
@@ -143,14 +137,15 @@ impl TopicVerifier {
             let own = acked_sets.iter().find(|acked_set| acked_set.producer == stream.acked_set.producer);
             let Some(acked_set) = own else { continue };
             stream.acked_set = acked_set.clone();
-            let end = acked_set.sent.saturating_sub(stream.slot).div_ceil(stream.topics);
+            let end = stream.route.count_before(stream.slot, acked_set.sent);
             let unseen: u64 = stream.gaps.iter().map(|&(from, to)| to.saturating_sub(from.max(end))).sum();
             self.found.never_sent += stream.next.saturating_sub(end) - unseen;
         }
     }
 
-    /// Checks the next record of the topic. Returns its header, unless it is invalid or a duplicate.
-    pub fn accept(&mut self, record: &[u8]) -> Option<Header> {
+    /// Checks the next record of the topic. Returns its header and its number among all records of its producer, unless
+    /// it is invalid or a duplicate.
+    pub fn accept(&mut self, record: &[u8]) -> Option<(Header, u64)> {
         self.found.records += 1;
         self.found.bytes += record.len() as u64;
         let Some(header) = self.checker.open(record) else {
@@ -158,17 +153,15 @@ impl TopicVerifier {
             return None;
         };
         let stream = self.streams.iter_mut().find(|s| s.acked_set.producer == header.producer);
-        match stream {
-            Some(stream) if stream.sequence_number(header.sequence) < stream.acked_set.sent => {
-                let duplicates = self.found.duplicates;
-                stream.accept(header.sequence, &mut self.found);
-                (self.found.duplicates == duplicates).then_some(header)
-            }
-            _ => {
-                self.found.never_sent += 1;
-                None
-            }
-        }
+        let numbered = stream.map(|stream| (stream.sequence_number(header.sequence), stream));
+        let Some((number, stream)) = numbered.filter(|(number, stream)| *number < stream.acked_set.sent) else {
+            self.found.never_sent += 1;
+            return None;
+        };
+
+        let duplicates = self.found.duplicates;
+        stream.accept(header.sequence, number, &mut self.found);
+        (self.found.duplicates == duplicates).then_some((header, number))
     }
 
     /// Returns true once the last acknowledged record of every producer has been reached. Duplicates and unacknowledged
@@ -211,7 +204,7 @@ impl TopicVerifier {
 
 impl Stream {
     fn sequence_number(&self, sequence: u64) -> u64 {
-        sequence.saturating_mul(self.topics).saturating_add(self.slot)
+        self.route.number(self.slot, sequence)
     }
 
     fn is_acked(&self, sequence: u64) -> bool {
@@ -226,21 +219,22 @@ impl Stream {
     /// Returns the first sequence above all acknowledged ones.
     fn end_acked(&self) -> u64 {
         let end_sequence_number = self.acked_set.acked.last().map_or(0, |range| range.1);
-        end_sequence_number.saturating_sub(self.slot).div_ceil(self.topics)
+        self.route.count_before(self.slot, end_sequence_number)
     }
 
-    fn accept(&mut self, sequence: u64, found: &mut Verification) {
+    fn accept(&mut self, sequence: u64, number: u64, found: &mut Verification) {
+        let is_acked = acks::contains(&self.acked_set.acked, number);
         if sequence >= self.next {
             if sequence > self.next {
                 self.gaps.push((self.next, sequence));
             }
             self.next = sequence + 1;
-            found.unacked_stored += u64::from(!self.is_acked(sequence));
+            found.unacked_stored += u64::from(!is_acked);
             return;
         }
         if !self.fill_gap(sequence) {
             found.duplicates += 1;
-        } else if self.is_acked(sequence) {
+        } else if is_acked {
             found.reordered += 1;
         } else {
             found.unacked_stored += 1;
@@ -265,8 +259,6 @@ mod tests {
     use super::*;
     use crate::record::{Pool, RecordBytes};
 
-    const ONE: Assignment = Assignment { producers: 1, topics: 1, is_shared: false };
-
     fn record(producer: u32, sequence: u64) -> Vec<u8> {
         let mut pool = Pool::new(producer, RecordBytes { min: 20, max: 60 });
         pool.record(sequence, Header { producer, sequence }, &mut Checker::new("t")).to_vec()
@@ -275,7 +267,7 @@ mod tests {
     /// Verifies `stored` for a producer that sent 0..10, of which 0..8 were acknowledged.
     fn verify(stored: impl IntoIterator<Item = u64>) -> Verification {
         let acked_sets = [AckedSet { producer: 0, sent: 10, acked: vec![(0, 8)] }];
-        let mut verifier = TopicVerifier::new(ONE, 0, "t", &acked_sets);
+        let mut verifier = TopicVerifier::new(&Assignment::new(1, 1, 1, None), 0, "t", &acked_sets);
         for sequence in stored {
             verifier.accept(&record(0, sequence));
         }
@@ -316,7 +308,7 @@ mod tests {
     #[test]
     fn altered_and_invented_records_fail() {
         let acked_sets = [AckedSet { producer: 0, sent: 10, acked: vec![(0, 1)] }];
-        let mut verifier = TopicVerifier::new(ONE, 0, "t", &acked_sets);
+        let mut verifier = TopicVerifier::new(&Assignment::new(1, 1, 1, None), 0, "t", &acked_sets);
         let mut altered = record(0, 0);
         altered[18] ^= 1;
         verifier.accept(&record(0, 0));
@@ -330,11 +322,11 @@ mod tests {
     #[test]
     fn sequence_numbers_map_to_per_topic_sequences() {
         // Sequence numbers 0..5 over two topics become the per-topic sequences 0, 1, 2 and 0, 1.
-        let two = Assignment { producers: 1, topics: 2, is_shared: false };
+        let two = Assignment::new(1, 2, 1, None);
         let acked_sets = [AckedSet { producer: 0, sent: 5, acked: vec![(0, 5)] }];
         let mut checker = Checker::new("t");
         for (topic, sequences) in [(0, 3), (1, 2)] {
-            let mut verifier = TopicVerifier::new(two, topic, "t", &acked_sets);
+            let mut verifier = TopicVerifier::new(&two, topic, "t", &acked_sets);
             let mut pool = Pool::new(0, RecordBytes { min: 20, max: 60 });
             for sequence in 0..sequences {
                 assert!(!verifier.is_complete());

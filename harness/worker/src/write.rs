@@ -5,27 +5,28 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use walrus_drivers::{DriverError, Session, Setup, Usage};
+use walrus_drivers::{DEFAULT_SEGMENT_BYTES, DriverError, Session, Setup, Usage};
 
 use super::follow::Followers;
 use super::keys::Keys;
 use super::ramp::{Observation, Ramp, Step, Totals, WAIT_S_MAX};
 use super::{SAMPLE_EVERY, SAMPLE_OFTEN, WorkerError, send_event};
+use crate::assignment::Assignment;
 use crate::histogram::{self, Latencies};
 use crate::load::ack_log::AckLog;
 use crate::load::{Limit, ProducerLoop, ProducerResult, Progress, Schedule};
 use crate::meminfo;
 use crate::protocol::{Drained, Event, Load};
-use crate::record::Assignment;
 
-/// Records that each producer writes before a burst: about one large batch.
-const PRIMING_RECORDS: u64 = 1024;
+/// Bytes that each producer writes before a burst: about one large batch.
+const PRIMING_BYTES: u64 = 1 << 20;
 
 /// The state that the threads of a load share.
 struct Job<'a> {
     setup: &'a Setup,
     session: &'a dyn Session,
     load: &'a Load,
+    assignment: Assignment,
     followers: &'a Followers,
     progress: Vec<Progress>,
     /// Releases the producers when the clock starts. `None` makes them exit without sending.
@@ -47,10 +48,16 @@ pub(super) fn run(
     ready: fn() -> Result<bool, WorkerError>,
 ) -> Result<Drained, WorkerError> {
     let followers = Followers::new(setup, load);
-    let progress =
-        (0..setup.producers).map(|_| Progress { is_ramping: load.has_closed_ramp().into(), ..Progress::default() });
-    let job =
-        Job { setup, session, load, followers: &followers, progress: progress.collect(), started: OnceLock::new() };
+    let progress = (0..setup.producers).map(|_| Progress { is_ramping: load.has_ramp.into(), ..Progress::default() });
+    let job = Job {
+        setup,
+        session,
+        load,
+        assignment: Assignment::of(setup),
+        followers: &followers,
+        progress: progress.collect(),
+        started: OnceLock::new(),
+    };
     let mut drained = std::thread::scope(|scope| {
         let job = &job;
         let followers = &followers;
@@ -98,27 +105,27 @@ impl<'a> Job<'a> {
         Some(schedule)
     }
 
-    /// Returns the number of records that each producer sends before the clock starts. Before an open loop, they fill
-    /// the retention, if there is any.
+    /// Returns the number of records that each producer sends before the clock starts.
     fn prefill_records(&self) -> u64 {
         let Job { setup, load, .. } = self;
+        // The first producer has the most partitions.
+        let route = self.assignment.route(0);
+        if let Some(retention_bytes) = setup.retention_bytes.filter(|_| load.fills_retention) {
+            // From here on, each rollover deletes a segment.
+            let stored_bytes = retention_bytes + setup.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
+            let records = stored_bytes as f64 * load.body.compression_ratio(setup.codec) / load.record_bytes.mean();
+            return records as u64 * route.slots() as u64 / self.assignment.producers_per_topic();
+        }
+
+        // The first record opens the connection, and makes a broker prepare the partition's files and the producer's
+        // state. Both happen once in the life of a real producer, but would be a noticeable part of a short round.
         if load.is_burst {
-            // The first record opens the connection, and makes a broker prepare the topic's files. Both happen once in
-            // the life of a real producer, but would be a noticeable part of a one-second round.
-            return PRIMING_RECORDS.max(Assignment::of(setup).topics_of(0));
+            route.period().max(PRIMING_BYTES / load.record_bytes.max as u64)
+        } else if load.primes_partitions {
+            route.period()
+        } else {
+            0
         }
-        if load.primes_partitions {
-            // A broker prepares files and producer state for a partition's first record. With few records, that
-            // would be a large part of the measured CPU time.
-            return u64::from(setup.partitions);
-        }
-        let fills_retention = load.has_ramp && load.rate_per_s.is_some();
-        let Some(retention_bytes) = setup.retention_bytes.filter(|_| fills_retention) else { return 0 };
-        // From here on, each rollover deletes a segment.
-        let bytes = retention_bytes + setup.segment_bytes.unwrap_or(0);
-        load.body.compression_ratio(setup.codec) * bytes * u64::from(setup.partitions)
-            / u64::from(setup.producers)
-            / load.record_bytes.max as u64
     }
 
     fn limit(&self, start: Instant, seconds: Option<f64>) -> Limit<'a> {
@@ -146,9 +153,9 @@ impl<'a> Job<'a> {
 
         let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
         let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
-        let pauses_after = load.kill_at_s.or(load.has_closed_ramp().then_some(0.0)).map(Duration::from_secs_f64);
+        let pauses_after = load.kill_at_s.or(load.has_ramp.then_some(0.0)).map(Duration::from_secs_f64);
         let mut producer_loop =
-            ProducerLoop::new(id, Assignment::of(setup), &setup.partition_names(), load.record_bytes, load.body)
+            ProducerLoop::new(id, &self.assignment, &setup.partition_names(), load.record_bytes, load.body)
                 .with_ack_log(ack_log)
                 .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
 
@@ -196,13 +203,13 @@ impl<'a> Job<'a> {
         }
 
         let start = Instant::now();
-        let limit = self.limit(start, load.seconds.filter(|_| !load.has_closed_ramp()));
+        let limit = self.limit(start, load.seconds.filter(|_| !load.has_ramp));
         if let Some(schedule) = self.schedule(start) {
             let _ = self.followers.schedule.set(schedule);
         }
         let _ = self.started.set(Some((start, limit)));
 
-        let mut ramp = load.seconds.filter(|_| load.has_closed_ramp()).map(|seconds| Ramp::new(self.setup, seconds));
+        let mut ramp = load.seconds.filter(|_| load.has_ramp).map(|seconds| Ramp::new(self.setup, seconds));
         let sample_every = if load.kill_at_s.is_some() { SAMPLE_OFTEN } else { SAMPLE_EVERY };
         let mut results = Vec::new();
         let mut next_sample = start + sample_every;
@@ -226,14 +233,11 @@ impl<'a> Job<'a> {
     fn advance(&self, ramp: &mut Ramp) -> Result<(), std::io::Error> {
         let Some(Some((start, limit))) = self.started.get() else { return Ok(()) };
         let (records, bytes) = sums(&self.progress);
-        let assignment = Assignment::of(self.setup);
-        let payload_bytes = if self.setup.is_partitioned() {
-            bytes / u64::from(assignment.topics)
-        } else {
-            let busy = (0..).zip(&self.progress).filter(|(id, _)| self.quiet_per_s(*id).is_none());
-            busy.map(|(id, progress)| progress.bytes.load(Relaxed) / assignment.topics_of(id)).min().unwrap_or(0)
-        };
-        let partition_bytes = payload_bytes / self.load.body.compression_ratio(self.setup.codec);
+        let busy = (0..).zip(&self.progress).filter(|(id, _)| self.quiet_per_s(*id).is_none());
+        let per_slot =
+            busy.map(|(id, progress)| progress.bytes.load(Relaxed) / self.assignment.route(id).slots() as u64);
+        let payload_bytes = per_slot.min().unwrap_or(0) * self.assignment.producers_per_topic();
+        let partition_bytes = (payload_bytes as f64 / self.load.body.compression_ratio(self.setup.codec)) as u64;
         let totals = Totals { seconds: start.elapsed().as_secs_f64(), records, bytes };
         match ramp.observe(Observation { totals, partition_bytes, dirty_bytes: meminfo::dirty_bytes() }) {
             Step::Continue => {}

@@ -18,25 +18,28 @@ fn caveats(fixture: &Fixture) -> Vec<String> {
 #[test]
 fn the_sentences_name_wins_and_losses_with_and_without_verdicts() {
     let mut results = load(&fixture::full());
-    for (rounds, win, loss) in [(6, "Walrus is better in", "It is worse in"), (3, "Walrus is ahead in", "is behind in")]
-    {
+    for (rounds, win, loss) in [(6, "better than", "worse than"), (3, "ahead of", "behind")] {
         results.rows.retain(|row| row.round <= rounds);
-        let [wins, losses, _] = &sentences(&results)[..] else { panic!("three sentences") };
-        assert!(wins.starts_with(win) && wins.contains("“Peak memory” (17.7 MB against 1,700 MB"), "{wins}");
-        assert!(losses.contains(loss) && losses.contains("page cache” (2.4 M/s against 4.9 M/s)"), "{losses}");
+        let text = sentences(&results).join("\n");
+        for expected in [
+            format!("Walrus is {win} Kafka in “Peak memory”: 17.7 MB against 1,700 MB"),
+            format!("Walrus is {loss} Kafka in “Reads from the page cache”: 2.4 M/s against 4.9 M/s"),
+            format!("Walrus is {win} RocksDB in “Burst writes”"),
+        ] {
+            assert!(text.contains(&expected), "{text}");
+        }
         assert_eq!(page_of(&results).contains("class=\"verdict"), rounds == 6);
     }
 }
 
 #[test]
 fn the_last_sentence_says_what_is_odd_about_the_machine() {
+    let last = |results: &Results| sentences(results).pop().expect("a sentence");
     let mut results = load(&duel(|_| {}));
-    assert_eq!(sentences(&results)[2], "On this machine, clients and brokers share 2 cores.");
+    assert_eq!(last(&results), "On this machine, clients and brokers share 2 cores.");
     results.env["machine"] = json!({ "cores": 8, "pinned": {}, "freed_memory": { "is_slow": true } });
     results.rows[0].steal_pct = Some(19.0);
-    assert!(
-        sentences(&results)[2].starts_with("On this machine, freed memory is slow and the hypervisor stole up to 19%")
-    );
+    assert!(last(&results).starts_with("On this machine, freed memory is slow and the hypervisor stole up to 19%"));
 }
 
 #[test]
@@ -87,6 +90,19 @@ fn a_win_is_drawn_to_the_right_whether_its_measure_is_better_high_or_low() {
     let [more_writes, more_cpu, same_memory] = dots[..] else { panic!("{dots:?}") };
     assert!(more_cpu < same_memory && same_memory < more_writes, "{dots:?}");
     assert!(["1.50× better", "1.33× worse", "750 k/s", "← Kafka is better"].iter().all(|words| image.contains(words)));
+}
+
+#[test]
+fn every_chart_names_its_client() {
+    let results = reference();
+    let view = View::of(&results);
+    let names_one = |text: &str| ["client", "librdkafka", "mbedded", "protocol"].iter().any(|name| text.contains(name));
+    for figure in Figures::of(&view).iter() {
+        assert!(names_one(&chart::svg::image(figure)), "{}", figure.title);
+    }
+    for row in figures::overview(&Scorecard::of(&view)).expect("a chart").rows() {
+        assert!(names_one(&row.label) || names_one(&row.note), "{row:?}");
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod answers;
 mod optional;
+mod sweeps;
 
 use std::io::Write as _;
 
@@ -11,6 +12,9 @@ use walrus_drivers::Deployment;
 use super::line::Line;
 use super::*;
 use crate::chart::Plot;
+use crate::host::Throttle;
+use crate::plan::profile::RowName;
+use crate::plan::{Plan, RunOptions};
 use crate::results::csv::SummaryRow;
 use crate::results::fixture::{self, Fixture, plain_row, power_cut, tail_row};
 use crate::results::flags::Flag;
@@ -124,9 +128,10 @@ fn the_default_run_has_the_first_line_of_the_readme() {
         (ratio(&first), first.label, first.about)
     };
     let in_readme = headline(&results);
-    let blocks = crate::plan::profile::find("quick").expect("the default profile").block;
+    let options = RunOptions { profile: "quick".into(), ..RunOptions::default() };
+    let blocks = Plan::make(&options, Throttle::read()).expect("the default plan").blocks;
     results.rows.retain(|row| {
-        let name = labels::row_name(&RowKey::of(row));
+        let name = RowName::parse(&labels::row_name(&RowKey::of(row))).expect("a row");
         blocks.iter().any(|block| block.workload == row.workload && block.rows.contains(&name))
     });
     assert_eq!(headline(&results), in_readme);
@@ -295,7 +300,12 @@ fn the_page_the_summary_and_the_terminal_agree() {
 
 #[test]
 fn the_pages_work_in_a_browser() {
-    let fixtures = [fixture::full(), fixture::external(&["cluster-a", "cluster-b"]), fixture::external(&["staging"])];
+    let fixtures = [
+        fixture::full(),
+        fixture::external(&["cluster-a", "cluster-b"]),
+        fixture::external(&["staging"]),
+        sweeps::rates([[1.0, 2.0, 900.0]; 2]),
+    ];
     let dir = tempfile::tempdir().expect("a directory");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut command = std::process::Command::new("python3");

@@ -3,6 +3,7 @@
 use walrus_drivers::Codec;
 
 use super::*;
+use crate::results::fixture::case_of;
 
 #[test]
 fn tls_has_its_lines_and_is_never_listed_as_missing() {
@@ -48,7 +49,7 @@ fn both_cases_of_transactions_are_shown_and_say_that_only_walrus_fsyncs() {
         [("walrus-kafka", 1, 2000), ("kafka", 1, 500), ("walrus-kafka", 2, 2000), ("kafka", 2, 2500)]
     {
         f.add(&plain_row("transactions", system, "tuned", 1.0), |row| {
-            row.case.transactional_ids = Some(ids);
+            row.case = case_of("transactions", ids - 1);
             row.commits_per_s = Some(f64::from(per_s));
         });
     }
@@ -86,7 +87,7 @@ fn compaction_with_zstd_has_lines_of_its_own_with_the_size_afterwards() {
     let mut f = Fixture::default();
     for (system, size_mb) in [("walrus-kafka", 90), ("kafka", 60)] {
         f.add(&plain_row("compaction", system, "tuned", 1e6), |row| {
-            row.case.codec = Some(Codec::Zstd);
+            row.case = case_of("compaction", 1);
             row.mb_per_cpu_s = Some(300.0);
             row.size_before_mb = Some(400.0);
             row.size_after_mb = Some(f64::from(size_mb));
@@ -104,7 +105,7 @@ fn each_queue_has_its_own_lines_and_charts_for_throughput_and_cpu() {
     let mut f = Fixture::default();
     for (system, workers, per_s) in [("walrus-kafka", 1, 1e3), ("kafka", 1, 2e3), ("kafka", 100, 4e3)] {
         f.add(&plain_row("queue", system, "light-tuned", per_s), |row| {
-            row.case.workers = Some(workers);
+            row.case = case_of("queue", usize::from(workers == 1));
             row.records_per_cpu_s = Some(1e7 / per_s);
         });
     }

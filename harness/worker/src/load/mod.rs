@@ -21,8 +21,9 @@ pub use self::limit::{Limit, Progress};
 pub use self::open_loop::Schedule;
 use self::pauses::Pauses;
 use crate::acks::AckTracker;
+use crate::assignment::{Assignment, Route};
 use crate::histogram::Latencies;
-use crate::record::{Assignment, Body, Checker, Header, Pool, RecordBytes};
+use crate::record::{Body, Checker, Header, Pool, RecordBytes};
 use crate::verify::AckedSet;
 
 /// Timeout for outstanding acknowledgements at the end of the load.
@@ -61,8 +62,9 @@ pub struct ProducerResult {
 #[derive(Debug)]
 pub struct ProducerLoop {
     id: u32,
-    assignment: Assignment,
-    checkers: Vec<Checker>,
+    route: Route,
+    /// The partition and the checker of each slot.
+    targets: Vec<(usize, Checker)>,
     pool: Pool,
     acks: AckTracker,
     ack_buffer: Vec<Ack>,
@@ -87,12 +89,13 @@ pub struct ProducerLoop {
 
 impl ProducerLoop {
     /// Prepares the records of producer `id`.
-    pub fn new(id: u32, assignment: Assignment, names: &[String], sizes: RecordBytes, body: Body) -> ProducerLoop {
-        let topic = |slot| Checker::new(&names[assignment.topic(id, slot)]);
+    pub fn new(id: u32, assignment: &Assignment, names: &[String], sizes: RecordBytes, body: Body) -> ProducerLoop {
+        let route = assignment.route(id);
+        let partitions = (0..route.slots()).map(|slot| route.partition(slot));
         ProducerLoop {
             id,
-            assignment,
-            checkers: (0..assignment.topics_of(id)).map(topic).collect(),
+            targets: partitions.map(|partition| (partition, Checker::new(&names[partition]))).collect(),
+            route,
             pool: Pool::with_body(id, sizes, body),
             acks: AckTracker::default(),
             ack_buffer: Vec::with_capacity(4096),
@@ -128,7 +131,9 @@ impl ProducerLoop {
 
     /// Returns false while the consumers are too far behind for another record.
     fn may_send(&mut self, limit: &Limit) -> bool {
-        if self.next_sequence_number == self.permitted && limit.followers.is_none_or(|all| all.may_send(CLOCK_STRIDE)) {
+        if self.next_sequence_number == self.permitted
+            && limit.followers.is_none_or(|followers| followers.may_send(self.id, &self.route, self.permitted))
+        {
             self.permitted += CLOCK_STRIDE;
         }
         self.next_sequence_number < self.permitted
@@ -171,7 +176,7 @@ impl ProducerLoop {
         if window.is_none() {
             self.sample_stride = 1;
         }
-        self.pauses = self.pauses_after.map(|after| Pauses::new(limit.start, after, self.checkers.len()));
+        self.pauses = self.pauses_after.map(|after| Pauses::new(limit.start, after, self.route.clone()));
         let window = window.unwrap_or(0);
         if self.send_prebuilt(producer, window, limit, progress)? {
             return self.drain(producer, limit, None, progress);
@@ -241,7 +246,7 @@ impl ProducerLoop {
         limit: &Limit,
         progress: &Progress,
     ) -> Result<ProducerResult, DriverError> {
-        self.pauses = self.pauses_after.map(|after| Pauses::new(limit.start, after, self.checkers.len()));
+        self.pauses = self.pauses_after.map(|after| Pauses::new(limit.start, after, self.route.clone()));
         loop {
             let mut now = Instant::now();
             if limit.is_over(now) {
@@ -275,14 +280,12 @@ impl ProducerLoop {
 
     fn send(&mut self, producer: &mut dyn Producer, bytes: u64) -> Result<(), DriverError> {
         let sequence_number = self.next_sequence_number;
-        let topics = self.checkers.len() as u64;
-        let slot = sequence_number % topics;
-        let sequence = sequence_number / topics;
-        let header = Header { producer: self.id, sequence };
-        let record = self.pool.record(sequence_number, header, &mut self.checkers[slot as usize]);
+        let (slot, sequence) = self.route.locate(sequence_number);
+        let (partition, checker) = &mut self.targets[slot];
+        let record = self.pool.record(sequence_number, Header { producer: self.id, sequence }, checker);
         self.next_sequence_number += 1;
         self.in_flight_bytes += bytes;
-        producer.send(self.assignment.topic(self.id, slot), sequence_number, record)
+        producer.send(*partition, sequence_number, record)
     }
 
     /// Processes the available acknowledgements, waiting up to `wait` for the first.

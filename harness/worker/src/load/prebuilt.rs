@@ -15,13 +15,12 @@ impl ProducerLoop {
     /// that, or if the producer has several topics, because a batch then has no contiguous range of sequence numbers.
     pub fn prebuild(&mut self, producer: &mut dyn Producer, bytes: u64) -> bool {
         let Some(prebuilder) = producer.as_prebuilder() else { return false };
-        let [checker] = &mut self.checkers[..] else { return false };
-        let topic = self.assignment.topic(self.id, 0);
+        let [(topic, checker)] = &mut self.targets[..] else { return false };
         let end_bytes = self.pool.bytes_before(self.next_sequence_number) + bytes;
         let mut sequence = self.next_sequence_number;
         while self.pool.bytes_before(sequence) < end_bytes {
             let record = self.pool.record(sequence, Header { producer: self.id, sequence }, checker);
-            if !prebuilder.prebuild(topic, sequence, record) {
+            if !prebuilder.prebuild(*topic, sequence, record) {
                 self.prebuilt_ends.pop_back();
             }
             sequence += 1;
@@ -61,7 +60,7 @@ impl ProducerLoop {
             self.permitted = end;
             self.in_flight_bytes += bytes;
             let prebuilder = producer.as_prebuilder().expect("this producer has built the batches");
-            prebuilder.send_prebuilt(self.assignment.topic(self.id, 0))?;
+            prebuilder.send_prebuilt(self.route.partition(0))?;
         }
         Ok(false)
     }

@@ -66,13 +66,7 @@ impl Producer for Half {
 const SIZES: RecordBytes = RecordBytes { min: 500, max: 1024 };
 
 fn producer_loop() -> ProducerLoop {
-    ProducerLoop::new(
-        0,
-        Assignment { producers: 1, topics: 3, is_shared: false },
-        &["a".into(), "b".into(), "c".into()],
-        SIZES,
-        Body::Random,
-    )
+    ProducerLoop::new(0, &Assignment::new(1, 3, 1, None), &["a".into(), "b".into(), "c".into()], SIZES, Body::Random)
 }
 
 #[test]
@@ -172,7 +166,7 @@ fn the_open_loop_follows_its_schedule() {
 #[test]
 fn prebuilt_batches_keep_the_window_and_the_volume_whether_or_not_they_run_out() {
     for prebuilt_bytes in [1 << 20, 4 << 20] {
-        let assignment = Assignment { producers: 1, topics: 1, is_shared: false };
+        let assignment = &Assignment::new(1, 1, 1, None);
         let mut producer_loop = ProducerLoop::new(0, assignment, &["a".into()], SIZES, Body::Random);
         let mut system = Half::default();
         producer_loop.prefill(&mut system, 3, 64 << 10, &Limit::new(Instant::now(), None, None)).unwrap();

@@ -22,7 +22,7 @@ impl ProducerLoop {
         limit: &Limit,
         progress: &Progress,
     ) -> Result<ProducerResult, DriverError> {
-        let records = self.checkers.len() as u64;
+        let records = self.route.period();
         // The producers abort at different times.
         for number in u64::from(self.id).. {
             let first = self.next_sequence_number;

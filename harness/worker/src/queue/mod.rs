@@ -15,9 +15,10 @@ use walrus_drivers::{DriverError, Polls, Queue, QueueWorker, Session, Setup};
 
 use super::WorkerError;
 use super::acks::{self, Ranges};
+use super::assignment::Assignment;
 use super::load::{Limit, ProducerLoop, Progress};
 use super::protocol::{Drained, Load};
-use super::record::{Assignment, Checker};
+use super::record::Checker;
 use super::verify::{AckedSet, Verification};
 use super::write::with_samples;
 
@@ -34,7 +35,7 @@ pub(super) fn run(
     queue: Queue,
     ready: fn() -> Result<bool, WorkerError>,
 ) -> Result<Drained, WorkerError> {
-    let mut writer = ProducerLoop::new(0, Assignment::of(setup), &setup.topics, load.record_bytes, load.body);
+    let mut writer = ProducerLoop::new(0, &Assignment::of(setup), &setup.topics, load.record_bytes, load.body);
     let unlimited = Limit::new(Instant::now(), None, None);
     writer.prefill(session.producer(0)?.as_mut(), queue.records, setup.in_flight_bytes, &unlimited)?;
     let workers = in_parallel(0..queue.workers, |_| session.join_queue(Polls::Measured))?;
