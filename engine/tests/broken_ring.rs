@@ -31,6 +31,7 @@ fn a_broken_ring_poisons_only_the_segments_with_writes_in_flight() {
     // The outcome of this write is unknown, so it must not be acknowledged.
     assert!(matches!(append(&during), Err(StoreError::Poisoned { .. })));
     append(&after).expect("writes continue without the ring");
+    assert_eq!(store.backend(), "blocking");
     append(&before).expect("a segment written through the ring is still writable");
     for (segment, count) in [(before, 2), (after, 1)] {
         let read = segment.read(0, u64::MAX, usize::MAX).expect("it is there");

@@ -39,7 +39,7 @@ pub struct Options {
     pub write_buffer_bytes: usize,
     /// Maximum time until the background fsync of page-cache records starts, from 10 ms to a day. Default 5 s.
     pub flush_interval: Duration,
-    /// Whether to write through io_uring where it is available, instead of a pool of threads. Default true.
+    /// Whether writes that wait for the device use io_uring, if available, instead of a pool of threads. Default true.
     pub io_uring: bool,
 }
 

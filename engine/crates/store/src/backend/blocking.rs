@@ -1,4 +1,5 @@
-//! The portable backend: a few threads, each writing one batch at a time.
+//! The portable backend: a few threads, each writing one batch at a time. They also run beside io_uring, for the
+//! writes that [the queue](crate::write::queue) keeps out of the ring.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};

@@ -16,7 +16,8 @@ use walrus_common::sim::disk_latency;
 use crate::flush::background;
 use crate::flush::background::Task;
 use crate::segment::Inner;
-use crate::write::group_commit::{Queue, Write, complete, prepare};
+use crate::write::group_commit::{Write, complete, prepare};
+use crate::write::queue::Queue;
 use crate::write::rounds::{self, Descriptor};
 use crate::{Shared, StoreConfig};
 
@@ -76,12 +77,6 @@ impl Threads {
         let writer = tokio::spawn(write(Arc::clone(shared), waking));
         let background = tokio::spawn(work(Arc::clone(shared), Arc::clone(&tasks)));
         Ok(Threads { writer, background, tasks })
-    }
-
-    /// Returns the name of the I/O backend.
-    #[expect(clippy::unused_self, reason = "the signature must match the threaded version")]
-    pub(crate) fn backend(&self) -> &'static str {
-        "simulated"
     }
 
     /// Stops the tasks, then writes and fsyncs everything. Returns true if no fsync failed.

@@ -15,14 +15,14 @@ use super::eventfd;
 use super::uring;
 use crate::flush::background::Task;
 use crate::flush::{background, clean_marker};
-use crate::write::group_commit::{Queue, write_here};
+use crate::write::group_commit::write_here;
+use crate::write::queue::Queue;
 use crate::write::rounds;
 use crate::{Shared, StoreConfig};
 
 /// The handles of the store's threads.
 #[derive(Debug)]
 pub(crate) struct Threads {
-    backend: &'static str,
     writers: Vec<JoinHandle<()>>,
     journal: Vec<JoinHandle<()>>,
     clean_markers: JoinHandle<()>,
@@ -35,17 +35,11 @@ pub(crate) type Waking = Option<i32>;
 impl Threads {
     /// Starts all threads. `waking` comes from [`make_queue`].
     pub(crate) fn start(shared: &Arc<Shared>, waking: Waking, tasks: Receiver<Task>) -> io::Result<Self> {
-        let backend = if waking.is_some() { "io_uring" } else { "blocking" };
         let writers = start_writers(shared, waking)?;
         let journal = rounds::start(shared)?;
         let clean_markers = clean_marker::start(shared)?;
         let background = background::start(shared, tasks)?;
-        Ok(Threads { backend, writers, journal, clean_markers, background })
-    }
-
-    /// Returns the name of the I/O backend.
-    pub(crate) fn backend(&self) -> &'static str {
-        self.backend
+        Ok(Threads { writers, journal, clean_markers, background })
     }
 
     /// Stops the threads once all data is written and fsynced. Returns true if no thread panicked and no fsync failed.
@@ -57,7 +51,7 @@ impl Threads {
         let journal_ended = self.journal.into_iter().all(|thread| thread.join().is_ok());
         shared.clean_markers.stop();
         let clean_markers_ended = self.clean_markers.join().is_ok();
-        // The journal and marker threads may have queued segments after the writers exited.
+        // The other threads may have queued segments after the blocking ones exited.
         while let Some(segment) = shared.queue.pop_or_sleep() {
             write_here(&segment);
         }
@@ -95,7 +89,9 @@ pub(crate) fn make_queue(_config: &StoreConfig, _disk: &dyn Disk) -> (Queue, Wak
 fn start_writers(shared: &Arc<Shared>, waking: Waking) -> io::Result<Vec<JoinHandle<()>>> {
     #[cfg(target_os = "linux")]
     if let Some(fd) = waking {
-        return uring::start(shared, fd);
+        let mut writers = vec![uring::start(shared, fd)?];
+        writers.extend(blocking::start(shared)?);
+        return Ok(writers);
     }
     let _ = waking;
     blocking::start(shared)

@@ -73,3 +73,31 @@ pub fn inline_writes_do_not_grow_the_queue(config: StoreConfig) {
     }
     assert!(queue.len() <= 1_024, "{} entries for segments that are gone", queue.len());
 }
+
+/// Records the name of the thread that starts a segment's first write.
+#[derive(Debug, Default)]
+struct FirstWriter(std::sync::OnceLock<String>);
+
+impl Observer for FirstWriter {
+    fn submitted(&self, _: &Segment, _: &Submitted) {
+        self.0.get_or_init(|| std::thread::current().name().unwrap().to_owned());
+    }
+
+    fn progressed(&self, _: &Segment) {}
+}
+
+/// Otherwise the appends of a burst pile up in the pool, behind the writes in the ring.
+pub fn only_writes_that_wait_for_the_device_go_to_the_ring(config: StoreConfig) {
+    let is_throttled = config.hand_over_always;
+    let store = Store::open(config).unwrap();
+    for (partition, durability, waits) in [(1, Durability::PageCache, is_throttled), (2, Durability::Synced, true)] {
+        let writer = Arc::new(FirstWriter::default());
+        let segment = store.create_observed(spec(partition, durability), Arc::<FirstWriter>::clone(&writer));
+        // The segment has no file yet, so this thread must hand the batch over.
+        append_durably(&segment, 0..1_000);
+
+        let expected = if waits && store.backend() == "io_uring" { "walrus-uring" } else { "walrus-write" };
+        let found = writer.0.get().unwrap();
+        assert!(found.starts_with(expected), "{found} wrote a {durability:?} batch");
+    }
+}

@@ -204,6 +204,7 @@ on_every_backend!(
     removed_segments_are_gone,
     a_second_process_is_rejected_until_the_first_has_stopped,
     many_partitions_share_a_small_pool,
+    only_writes_that_wait_for_the_device_go_to_the_ring,
     #[ignore = "slow"]
     inline_writes_do_not_grow_the_queue,
     #[ignore = "slow"]

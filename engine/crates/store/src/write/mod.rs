@@ -5,6 +5,7 @@ pub(crate) mod group_commit;
 pub(crate) mod journal;
 mod journal_file;
 pub(crate) mod preallocate;
+pub(crate) mod queue;
 pub(crate) mod reuse;
 pub(crate) mod rounds;
 pub(crate) mod space;
