@@ -36,7 +36,7 @@ ifneq ($(if $(BOOTSTRAP),$(SYSTEMS),$(REPLICAS)),)
 $(error $(if $(BOOTSTRAP),BOOTSTRAP replaces SYSTEMS; give only one of them,REPLICAS applies only together with BOOTSTRAP))
 endif
 
-ifneq ($(and $(filter bench-all bench-baseline setup test-benchmark,$(MAKECMDGOALS)),$(filter-out Linux,$(shell uname))),)
+ifneq ($(and $(filter bench-all bench-baseline bench-micro setup test-benchmark,$(MAKECMDGOALS)),$(filter-out Linux,$(shell uname))),)
 $(error The benchmark needs Linux, because it measures through /proc. Run it in a Linux VM. For the broker itself, see docs/install.md)
 endif
 
@@ -296,8 +296,11 @@ bench-baseline: build $(LIBRDKAFKA_CONFIG) ## Compare the broker with revision R
 	cp $(TARGET)/release/walrus $(TARGET)/measure/harness $(TARGET)/baseline/
 	$(TARGET)/baseline/harness run --yes --baseline $(BASELINE)/target/release/walrus $(RUN_OPTIONS)
 
-bench-micro: ## Run the engine's micro-benchmarks
-	$(PLAIN) bench -p walrus-benches
+# The rollovers run on the same broker binary as bench-all.
+MICRO_OUT = $(or $(OUT),$(if $(realpath results/latest),results/latest,results/micro))
+bench-micro: harness ## Time a batch's validation, a write and a rollover, into micro.csv in OUT=results/latest
+	MICRO_BROKER=$(dir $(HARNESS))walrus MICRO_OUT='$(abspath $(MICRO_OUT))' TMPDIR='$(abspath $(or $(BENCH_DIR),/var/tmp))' \
+	  $(PLAIN) bench -p walrus-benches
 
 # Each measurement is a module of engine/tests/cluster/measurements, whose comment lists its options.
 MEASUREMENTS := idle many_segments raft_entries rollover_pause starved
