@@ -166,7 +166,7 @@ manifest: ## Generate deploy/kubernetes.yaml from the Helm chart (needs Python a
 
 clean: ## Remove build outputs and unpublished benchmark results
 	$(PLAIN) clean
-	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name method ! -name scale ! -name machines ! -name README.md ! -name index.html -exec rm -rf {} +
+	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name design ! -name method ! -name scale ! -name machines ! -name README.md ! -name index.html -exec rm -rf {} +
 
 ##@ Local cluster
 

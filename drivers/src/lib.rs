@@ -11,6 +11,7 @@
 //!
 //! Embedded systems live inside the worker, so that killing the worker kills the system.
 
+mod cluster;
 pub mod folder;
 #[cfg(feature = "kafka")]
 pub mod kafka;
@@ -41,7 +42,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::setup::{Assignor, Codec, DEFAULT_SEGMENT_BYTES, KEY_BYTES, KeySkew, Polls, Queue, Setup, Usage};
+pub use self::cluster::{Cluster, Nodes};
+pub use self::setup::{Assignor, Codec, DEFAULT_SEGMENT_BYTES, Host, KEY_BYTES, KeySkew, Polls, Queue, Setup, Usage};
 
 /// The variant word with which the harness starts a server that it suspends between runs. The server must not mistake
 /// that for a failure.
@@ -166,9 +168,15 @@ pub trait Server: Send {
     fn endpoint(&self) -> &str;
     /// Returns the ids of all processes, for CPU and memory accounting.
     fn pids(&self) -> Vec<u32>;
-    /// Sends SIGKILL to the node that leads this topic (or to another node that leads topics), and waits for its exit.
-    fn kill_leader_of(&mut self, topic: &str) -> Result<(), DriverError> {
-        Err(DriverError::System(format!("cannot kill only the leader of {topic}: this is a single server")))
+    /// Returns the interface to single nodes. Fails for a server that has none.
+    fn as_cluster(&mut self) -> Result<&mut dyn Cluster, DriverError> {
+        Err(DriverError::System("this is a single server, and not a cluster".into()))
+    }
+    /// Sends SIGKILL to the [`Cluster::ordinary_leader`] of these topics, and waits for its exit.
+    fn kill_leader_of(&mut self, topics: &[String]) -> Result<(), DriverError> {
+        let cluster = self.as_cluster()?;
+        let leader = cluster.ordinary_leader(topics)?;
+        cluster.nodes().kill(leader)
     }
     /// Sends SIGKILL to all processes and waits for them to exit.
     fn kill(&mut self) -> Result<(), DriverError>;

@@ -8,9 +8,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-use crate::DriverError;
 #[cfg(target_os = "linux")]
 use crate::slow_fsync::apply_to_this_thread as apply_slow_fsync;
+use crate::{DriverError, Host};
 
 /// How to start a program; kept so that the same process can be started again.
 #[derive(Debug, Clone)]
@@ -43,6 +43,16 @@ impl Launch {
     #[must_use]
     pub fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Launch {
         self.envs.push((name.into(), value.into()));
+        self
+    }
+
+    /// Makes the program run on `host`.
+    #[must_use]
+    pub fn on(mut self, host: &Host) -> Launch {
+        if let Some((wrapper, args)) = host.command_prefix.split_first() {
+            let program = std::mem::replace(&mut self.program, wrapper.into());
+            self.args.splice(..0, args.iter().map(OsString::from).chain([program.into()]));
+        }
         self
     }
 
@@ -103,6 +113,11 @@ impl ChildProcess {
         }
     }
 
+    /// Fails with the end of the log if the process has exited.
+    pub(crate) fn check_running(&mut self) -> Result<(), DriverError> {
+        self.exited()?.map_or(Ok(()), |status| Err(self.failure(&format!("a server exited during the run ({status})"))))
+    }
+
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<(), DriverError> {
         if self.exited()?.is_none() {
@@ -112,16 +127,19 @@ impl ChildProcess {
         Ok(())
     }
 
+    /// Sends a signal, unless the process has exited.
+    pub(crate) fn signal(&mut self, signal: libc::c_int) -> Result<(), DriverError> {
+        if self.exited()?.is_none() {
+            // SAFETY: plain system call; the pid is our own child, which was not reaped yet, so it
+            // cannot have been given to another process.
+            unsafe { libc::kill(self.child.id().cast_signed(), signal) };
+        }
+        Ok(())
+    }
+
     /// Sends SIGTERM, then SIGKILL after `grace`. Fails if the process had to be killed.
     pub fn stop(&mut self, grace: Duration) -> Result<(), DriverError> {
-        if self.exited()?.is_some() {
-            return Ok(());
-        }
-        let pid = libc::pid_t::try_from(self.child.id())
-            .map_err(|_| DriverError::System("the process id does not fit pid_t".into()))?;
-        // SAFETY: plain system call; the pid is our own child, which was not reaped yet, so it
-        // cannot have been given to another process.
-        unsafe { libc::kill(pid, libc::SIGTERM) };
+        self.signal(libc::SIGTERM)?;
         let deadline = Instant::now() + grace;
         while self.exited()?.is_none() {
             if Instant::now() >= deadline {

@@ -1,5 +1,6 @@
 //! What the harness asks of a driver in one run.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -30,8 +31,15 @@ pub struct Setup {
     pub endpoint: Option<String>,
     /// Number of server processes.
     pub nodes: u32,
+    /// Further nodes that are prepared, but start only with [`Nodes::add`](crate::Nodes::add).
+    pub spare_nodes: u32,
+    /// Where each node runs, spares included. Empty if all share this machine's disk and loopback.
+    pub hosts: Vec<Host>,
     /// Replication factor of the topics.
     pub replicas: u32,
+    /// The nodes of each partition, leader first, for a broker that does not place replicas itself. If it is empty,
+    /// the partitions take the nodes in turn.
+    pub replica_sets: Vec<Vec<u32>>,
     /// Partitions per topic. Where the traits take a `topic` index, it counts the partitions of all topics in order.
     pub partitions: u32,
     /// Whether the first [`KEY_BYTES`] of each record are sent as its key. Needs librdkafka.
@@ -57,6 +65,25 @@ pub struct Setup {
     pub usage: Usage,
 }
 
+/// The hardware of one node. Only the brokers of Walrus and Kafka support others than the default.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Host {
+    /// The address to listen on.
+    pub address: Ipv4Addr,
+    /// The words that precede the server's command, so that it runs on this host.
+    pub command_prefix: Vec<String>,
+    /// The mount point of the disk for its records, if it has its own.
+    pub disk: Option<PathBuf>,
+    /// The most dirty pages that the kernel allows on that disk, in bytes.
+    pub dirty_bytes: Option<u64>,
+}
+
+impl Default for Host {
+    fn default() -> Host {
+        Host { address: Ipv4Addr::LOCALHOST, command_prefix: Vec::new(), disk: None, dirty_bytes: None }
+    }
+}
+
 /// The feature of the Kafka protocol that a run measures. `Queue` needs the light client, and the others except
 /// `Plain` need librdkafka.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +107,8 @@ pub struct KeySkew {
     pub keys: u32,
     /// With 0, all keys are equally popular.
     pub exponent: f64,
+    /// Each partition passes its share to the next one whenever a producer has written this many records to the topic.
+    pub shift_records: Option<u64>,
 }
 
 /// The load on a share group.
@@ -155,7 +184,10 @@ impl Default for Setup {
             tools: Tools::default(),
             endpoint: None,
             nodes: 1,
+            spare_nodes: 0,
+            hosts: Vec::new(),
             replicas: 1,
+            replica_sets: Vec::new(),
             partitions: 1,
             has_keys: false,
             key_skew: None,
@@ -172,6 +204,21 @@ impl Default for Setup {
 }
 
 impl Setup {
+    /// Returns the number of nodes with the spares.
+    pub fn all_nodes(&self) -> u32 {
+        self.nodes + self.spare_nodes
+    }
+
+    /// Returns the host of a node. Ids count from 1.
+    pub fn host(&self, node_id: u32) -> Host {
+        self.hosts.get(node_id as usize - 1).cloned().unwrap_or_default()
+    }
+
+    /// Returns the directory for a node's settings and log messages, and for its records unless its host has a disk.
+    pub fn node_dir(&self, node_id: u32) -> PathBuf {
+        if self.all_nodes() > 1 { self.data_dir.join(format!("node{node_id}")) } else { self.data_dir.clone() }
+    }
+
     /// Returns the directory that stands in for a bucket, if the broker has tiered storage. It is within `data_dir`, so
     /// that it is on the same device, and is measured and removed with the broker's other files.
     pub fn bucket_dir(&self) -> Option<PathBuf> {

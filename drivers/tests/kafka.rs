@@ -80,7 +80,7 @@ fn a_cluster_of_three_survives_the_loss_of_a_leader() {
     produce(session.as_ref(), 0, 0, 1_000);
     let light = Kafka.open(&Setup { variant: vec!["light".into()], ..setup.clone() }).unwrap();
     let mut light_consumers = [0, 1].map(|topic| light.consumer(topic, false).unwrap());
-    server.kill_leader_of(&setup.topics[0]).unwrap();
+    server.kill_leader_of(&setup.topics).unwrap();
     assert_eq!(server.pids().len(), 2);
     produce(light.as_ref(), 1, 1, 1_000);
     let expected: Vec<Vec<u8>> = (0..1_000).map(record).collect();

@@ -36,7 +36,7 @@ fn records_are_stored_once_and_in_order_while_leaders_rotate_and_one_is_killed()
     std::thread::scope(|scope| {
         scope.spawn(|| common::produce_all(&*session, &setup));
         assert!(consumer.fetch(Duration::from_mins(1), &mut |_| ()).unwrap() > 0);
-        server.kill_leader_of(&setup.topics[0]).unwrap();
+        server.kill_leader_of(&setup.topics).unwrap();
     });
     common::read_back(&*session, &setup);
 }

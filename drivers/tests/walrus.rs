@@ -39,7 +39,7 @@ fn a_cluster_keeps_what_a_majority_has() {
         setup.replicas = 3;
         let mut server = common::networked_round_trip(&Walrus, &mut setup);
         assert_eq!(server.pids().len(), 3);
-        server.kill_leader_of(&setup.topics[0]).unwrap();
+        server.kill_leader_of(&setup.topics).unwrap();
         assert_eq!(server.pids().len(), 2);
         let session = Walrus.open(&setup).unwrap();
         common::read_back(&*session, &setup);

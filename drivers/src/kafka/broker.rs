@@ -9,12 +9,13 @@ use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::types::RDKafkaType;
 
+use super::light::Admin;
 use super::settings::Settings;
 use super::tls::{self, Tls};
 use super::{STOP_GRACE, libs};
 use crate::ports::free_ports;
-use crate::process::{ChildProcess, Launch, io_error};
-use crate::{DriverError, SUSPENDABLE, Server, Setup};
+use crate::process::{Launch, io_error};
+use crate::{Cluster, DriverError, Nodes, SUSPENDABLE, Server, Setup};
 
 /// Any 16 bytes in URL-safe base64.
 const CLUSTER_ID: &str = "d2FscnVzLWJlbmNobWFyaw";
@@ -32,20 +33,15 @@ const TIERED_STORAGE: [(&str, &str); 5] = [
     ("rlmm.config.remote.log.metadata.topic.min.isr", "1"),
 ];
 
-/// A KRaft cluster on loopback. Each process is both broker and controller.
+/// The first nodes of a cluster are also its controllers. Kafka's documentation advises three.
+const CONTROLLERS_MAX: u32 = 3;
+
+/// A KRaft cluster on this machine.
 pub(super) struct Broker {
-    nodes: Vec<Node>,
+    nodes: Nodes,
     endpoint: String,
     settings: Settings,
-}
-
-struct Node {
-    launch: Launch,
-    /// `None` while the process is killed or stopped.
-    child: Option<ChildProcess>,
-    endpoint: String,
-    /// The file in which the node records the active controller.
-    quorum_state: PathBuf,
+    is_cluster: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -58,62 +54,94 @@ impl Broker {
     /// Formats the data directory, starts the brokers, and waits until they are ready.
     pub(super) fn start(setup: &Setup) -> Result<Broker, DriverError> {
         let settings = Settings::new(setup)?;
-        let free = free_ports(2 * setup.nodes as usize)?;
+        let free = free_ports(2 * setup.all_nodes() as usize)?;
         let ports: Vec<Ports> =
             free.chunks_exact(2).map(|pair| Ports { client: pair[0], controller: pair[1] }).collect();
-        let mut nodes = Vec::new();
-        for node_id in 1..=ports.len() {
+        // Only the first start gets the long timeouts: a restarted broker must wait until its old session expires.
+        let is_suspendable = setup.variant.iter().any(|word| word == SUSPENDABLE);
+
+        let mut nodes = Nodes::default();
+        for (node_id, own_ports) in (1..).zip(&ports) {
             let launch = prepare(setup, &settings, &ports, node_id)?;
-            let endpoint = format!("127.0.0.1:{}", ports[node_id - 1].client);
-            let quorum_state = node_dir(setup, node_id).join("logs/__cluster_metadata-0/quorum-state");
-            // Only the first start gets the long timeouts: a restarted broker must wait until its old session expires.
-            let is_suspendable = setup.variant.iter().any(|word| word == SUSPENDABLE);
             let overrides = NO_FAILURE_DETECTION.iter().filter(|_| is_suspendable);
             let first = overrides.fold(launch.clone(), |launch, setting| launch.arg("--override").arg(setting));
-            nodes.push(Node { child: Some(first.spawn()?), launch, endpoint, quorum_state });
+            let process = (node_id <= setup.nodes).then(|| first.spawn()).transpose()?;
+            nodes.push(launch, format!("{}:{}", setup.host(node_id).address, own_ports.client), process);
         }
-        let endpoints: Vec<&str> = nodes.iter().map(|node| node.endpoint.as_str()).collect();
-        let mut broker = Broker { endpoint: endpoints.join(","), nodes, settings };
+
+        let mut broker = Broker { endpoint: nodes.bootstrap(), nodes, settings, is_cluster: setup.all_nodes() > 1 };
         broker.wait_ready()?;
         Ok(broker)
     }
 
     /// Waits until every broker's metadata lists all brokers.
     fn wait_ready(&mut self) -> Result<(), DriverError> {
-        let count = self.nodes.len();
-        for node in &mut self.nodes {
-            let client = metadata_client(&self.settings.client(&node.endpoint))?;
-            let Some(child) = &mut node.child else { continue };
-            child.wait_ready(READY_TIMEOUT, || {
-                let metadata = client.fetch_metadata(None, Duration::from_millis(200));
-                metadata.is_ok_and(|metadata| metadata.brokers().len() == count)
-            })?;
-            if self.settings.tls.is_some() {
-                tls::check_cipher(&node.endpoint)?;
-            }
-            #[cfg(target_os = "linux")]
-            if let Err(error) = super::unpace::unpace_listeners(child.pid()) {
-                eprintln!("warning: failed to disable TCP pacing for Kafka ({error}); BBR, if in use, slows it down");
-            }
+        let count = self.nodes.up().count();
+        let lists_all = |endpoint: &str| count_brokers(&self.settings.client(endpoint)) == Some(count);
+        self.nodes.wait_ready(READY_TIMEOUT, lists_all)?;
+
+        if self.settings.tls.is_some() {
+            tls::check_cipher(&self.endpoint)?;
         }
+        self.unpace();
         Ok(())
     }
 
-    /// Returns the id of the broker that leads the topic's first partition.
-    fn leader_of(&self, topic: &str) -> Result<usize, DriverError> {
-        let metadata = metadata_client(&self.settings.client(&self.endpoint))?
-            .fetch_metadata(Some(topic), Duration::from_secs(5))
-            .map_err(|error| super::kafka_error("looking up the leader", &error))?;
-        let leader = metadata.topics().first().and_then(|topic| Some(topic.partitions().first()?.leader()));
-        let leader = leader.and_then(|leader| usize::try_from(leader).ok());
-        leader.ok_or_else(|| DriverError::System(format!("{topic} has no leader")))
+    fn unpace(&self) {
+        #[cfg(target_os = "linux")]
+        if let Err(error) = self.nodes.pids().into_iter().try_for_each(super::unpace::unpace_listeners) {
+            eprintln!("warning: failed to disable TCP pacing for Kafka ({error}); BBR, if in use, slows it down");
+        }
     }
 
-    /// Returns the id of the active controller, according to the first node.
-    fn controller(&self) -> Option<usize> {
-        let text = std::fs::read_to_string(&self.nodes.first()?.quorum_state).ok()?;
-        let state: serde_json::Value = serde_json::from_str(&text).ok()?;
-        usize::try_from(state["leaderId"].as_i64()?).ok()
+    /// Connects to the first broker that accepts a connection. One whose disk is full exits by itself.
+    fn admin(&self) -> Result<Admin, DriverError> {
+        let admin = self.nodes.up().find_map(|(_, endpoint)| Admin::connect(endpoint).ok());
+        admin.ok_or_else(|| DriverError::System("no broker accepts a connection".into()))
+    }
+}
+
+impl Cluster for Broker {
+    fn nodes(&mut self) -> &mut Nodes {
+        &mut self.nodes
+    }
+
+    fn controller(&self) -> Result<u32, DriverError> {
+        Ok(self.admin()?.quorum()?.0)
+    }
+
+    fn leader_of(&self, topic: &str) -> Result<u32, DriverError> {
+        Ok(self.admin()?.first_partition(topic)?.0)
+    }
+
+    fn replicas_of(&self, topic: &str) -> Result<Vec<u32>, DriverError> {
+        Ok(self.admin()?.first_partition(topic)?.1)
+    }
+
+    fn raft_entries(&self) -> Result<u64, DriverError> {
+        Ok(self.admin()?.quorum()?.1)
+    }
+
+    fn has_joined(&self) -> bool {
+        let lists_itself = |(id, endpoint)| Ok::<_, DriverError>(Admin::connect(endpoint)?.brokers()?.contains(&id));
+        self.nodes.up().all(|node| lists_itself(node).unwrap_or(false))
+    }
+
+    fn reassign(&self, setup: &Setup, bytes_per_s: u64) -> Result<bool, DriverError> {
+        // The new brokers were not listening yet when the cluster started.
+        self.unpace();
+        let mut admin = self.admin()?;
+        admin.throttle(&setup.topics, bytes_per_s)?;
+        admin.reassign(setup)?;
+        Ok(true)
+    }
+
+    fn finish_reassignment(&self) -> Result<bool, DriverError> {
+        let mut admin = self.admin()?;
+        if admin.is_reassigning()? {
+            return Ok(false);
+        }
+        admin.elect_preferred_leaders().map(|()| true)
     }
 }
 
@@ -124,8 +152,12 @@ pub(crate) fn is_responding(endpoint: &str) -> bool {
 
 /// Returns true if a client with this configuration gets an answer to a metadata request.
 pub(super) fn answers(config: &ClientConfig) -> bool {
-    let client = metadata_client(config);
-    client.is_ok_and(|client| client.fetch_metadata(None, Duration::from_secs(1)).is_ok())
+    count_brokers(config).is_some()
+}
+
+/// Returns the number of brokers in that answer.
+fn count_brokers(config: &ClientConfig) -> Option<usize> {
+    Some(metadata_client(config).ok()?.fetch_metadata(None, Duration::from_secs(1)).ok()?.brokers().len())
 }
 
 fn metadata_client(config: &ClientConfig) -> Result<Client<DefaultClientContext>, DriverError> {
@@ -134,14 +166,10 @@ fn metadata_client(config: &ClientConfig) -> Result<Client<DefaultClientContext>
         .map_err(|error| super::kafka_error("creating the client", &error))
 }
 
-fn node_dir(setup: &Setup, node_id: usize) -> PathBuf {
-    if setup.nodes > 1 { setup.data_dir.join(format!("node{node_id}")) } else { setup.data_dir.clone() }
-}
-
 /// Formats a node's directory and returns the command that starts the node.
-fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: usize) -> Result<Launch, DriverError> {
-    let dir = node_dir(setup, node_id);
-    let properties = write_properties(&dir, settings, ports, node_id, setup.bucket_dir().as_deref())?;
+fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: u32) -> Result<Launch, DriverError> {
+    let dir = setup.node_dir(node_id);
+    let properties = write_properties(setup, settings, ports, node_id)?;
     let class_path = if setup.has_bucket { libs::tiered_class_path } else { libs::class_path };
     let mut launch = Launch::new(libs::java()?, dir.join("broker.log"));
     for flag in settings.jvm_flags()? {
@@ -155,7 +183,7 @@ fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: usize) 
         .arg("-cp")
         .arg(class_path(&setup.tools)?);
     format_storage(&launch, &properties, settings.tls.as_ref())?;
-    Ok(launch.arg("kafka.Kafka").arg(&properties).slow_fsync(setup.has_slow_fsync))
+    Ok(launch.arg("kafka.Kafka").arg(&properties).slow_fsync(setup.has_slow_fsync).on(&setup.host(node_id)))
 }
 
 impl Server for Broker {
@@ -164,67 +192,67 @@ impl Server for Broker {
     }
 
     fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().filter_map(|node| Some(node.child.as_ref()?.pid())).collect()
+        self.nodes.pids()
     }
 
-    /// Kills the broker that leads `topic`, unless it is also the active controller, whose failover is slower. In that
-    /// case kills the next broker instead. Leaders are spread evenly, so this still forces a failover, but of other
-    /// topics.
-    fn kill_leader_of(&mut self, topic: &str) -> Result<(), DriverError> {
-        let leader = self.leader_of(topic)?;
-        let leader = if self.controller() == Some(leader) { leader % self.nodes.len() + 1 } else { leader };
-        let child = self.nodes.get_mut(leader - 1).and_then(|node| node.child.take());
-        child.map_or(Ok(()), |mut child| child.kill())
+    fn as_cluster(&mut self) -> Result<&mut dyn Cluster, DriverError> {
+        Ok(self)
     }
 
     fn kill(&mut self) -> Result<(), DriverError> {
-        self.nodes.iter_mut().filter_map(|node| node.child.take()).try_for_each(|mut child| child.kill())
+        self.nodes.kill_all()
     }
 
     fn restart(&mut self) -> Result<(), DriverError> {
-        for node in self.nodes.iter_mut().filter(|node| node.child.is_none()) {
-            node.child = Some(node.launch.spawn()?);
-        }
+        self.nodes.restart()?;
         self.wait_ready()
     }
 
     fn stop(&mut self) -> Result<(), DriverError> {
         // A controlled shutdown needs the controller quorum, so the last brokers of a cluster would wait forever.
-        if self.nodes.len() > 1 {
+        if self.is_cluster {
             return self.kill();
         }
-        self.nodes.iter_mut().filter_map(|node| node.child.take()).try_for_each(|mut child| child.stop(STOP_GRACE))
+        self.nodes.stop_all(STOP_GRACE)
     }
 }
 
 /// Writes a node's `server.properties` into its directory and returns the file's path.
-fn write_properties(
-    dir: &Path,
-    settings: &Settings,
-    ports: &[Ports],
-    node_id: usize,
-    bucket_dir: Option<&Path>,
-) -> Result<PathBuf, DriverError> {
-    std::fs::create_dir_all(dir).map_err(|source| io_error(&format!("creating {}", dir.display()), source))?;
-    let Ports { client, controller } = ports[node_id - 1];
-    let voters = (1..).zip(ports).map(|(id, ports): (u32, _)| format!("{id}@127.0.0.1:{}", ports.controller));
+fn write_properties(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: u32) -> Result<PathBuf, DriverError> {
+    let dir = setup.node_dir(node_id);
+    std::fs::create_dir_all(&dir).map_err(|source| io_error(&format!("creating {}", dir.display()), source))?;
+
+    let host = setup.host(node_id);
+    let controllers = 1..=setup.nodes.min(CONTROLLERS_MAX);
+    let controller_address = |id: u32| format!("{}:{}", setup.host(id).address, ports[id as usize - 1].controller);
     let protocol = if settings.tls.is_some() { "SASL_SSL" } else { "PLAINTEXT" };
+    let for_clients = format!("{protocol}://{}:{}", host.address, ports[node_id as usize - 1].client);
+    let (roles, listeners) = if controllers.contains(&node_id) {
+        ("broker,controller", format!("{for_clients},CONTROLLER://{}", controller_address(node_id)))
+    } else {
+        ("broker", for_clients.clone())
+    };
+
+    let voters: Vec<String> = controllers.map(|id| format!("{id}@{}", controller_address(id))).collect();
     let mut fixed = vec![
-        ("process.roles", "broker,controller".into()),
+        ("process.roles", roles.into()),
         ("node.id", node_id.to_string()),
-        ("controller.quorum.voters", voters.collect::<Vec<_>>().join(",")),
+        ("controller.quorum.voters", voters.join(",")),
         ("controller.listener.names", "CONTROLLER".into()),
-        ("listeners", format!("{protocol}://127.0.0.1:{client},CONTROLLER://127.0.0.1:{controller}")),
-        ("advertised.listeners", format!("{protocol}://127.0.0.1:{client}")),
+        ("listeners", listeners),
+        ("advertised.listeners", for_clients),
         ("listener.security.protocol.map", format!("CONTROLLER:PLAINTEXT,{protocol}:{protocol}")),
-        ("log.dirs", dir.join("logs").display().to_string()),
+        ("log.dirs", host.disk.as_ref().unwrap_or(&dir).join("logs").display().to_string()),
+        // The metadata stays off a host's throttled disk, as it would with dedicated controllers.
+        ("metadata.log.dir", dir.join("logs").display().to_string()),
     ];
     fixed.extend(settings.tls.iter().flat_map(Tls::kafka_properties));
-    if let Some(bucket_dir) = bucket_dir {
+    if let Some(bucket_dir) = setup.bucket_dir() {
         fixed.extend(TIERED_STORAGE.map(|(name, value)| (name, value.to_owned())));
         fixed.push(("remote.log.metadata.manager.listener.name", protocol.into()));
         fixed.push(("rsm.config.dir", bucket_dir.display().to_string()));
     }
+
     let text = settings.server_properties(&fixed);
     let path = dir.join("server.properties");
     std::fs::write(&path, text).map_err(|source| io_error(&format!("writing {}", path.display()), source))?;

@@ -105,7 +105,13 @@ pub(crate) fn guarantees(setup: &Setup) -> Result<Guarantees, DriverError> {
     if matches!(setup.usage, Usage::Transactions { .. }) {
         return Ok(Guarantees { is_transactional: true, ..Guarantees::IDEMPOTENT });
     }
-    settings::Settings::new(setup)?.guarantees()
+
+    // One request in flight keeps the order only on one connection. When a live leader is replaced, librdkafka sends to
+    // both for a moment: see findings/librdkafka-order-at-leader-change.sh.
+    let promised = settings::Settings::new(setup)?.guarantees()?;
+    let moves_leaders =
+        setup.spare_nodes > 0 || setup.hosts.len() > 1 || setup.variant.iter().any(|word| word == "rotating");
+    Ok(Guarantees { is_ordered: promised.is_idempotent || promised.is_ordered && !moves_leaders, ..promised })
 }
 
 /// Starts the broker that the setup describes. Returns `None` if one is already running.

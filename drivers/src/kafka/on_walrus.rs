@@ -1,4 +1,6 @@
 //! Drives Walrus with Kafka's client, so that only the broker differs from Kafka's row.
+//!
+//! In the variant `rotating`, the topics have `rotate=always`, which only the text protocol can set.
 
 use super::settings::Settings;
 use super::{KafkaSession, broker, tls};
@@ -7,6 +9,10 @@ use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup,
 
 /// Setting for the broker: a table of its flags, as for the system `walrus`.
 const SERVER: &str = "server";
+
+/// The segment size of the variant `rotating`, unless the setup has one. Rotation gains only while a node's page cache
+/// can absorb a whole segment.
+const ROTATING_SEGMENT_BYTES: u64 = 32_000_000;
 
 /// The system `walrus-kafka`: a Walrus broker or cluster, with librdkafka as the client.
 #[derive(Debug, Clone, Copy, Default)]
@@ -56,7 +62,14 @@ impl System for WalrusKafka {
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
-        Ok(Box::new(KafkaSession::open(&of_client(setup))?))
+        let session = KafkaSession::open(&of_client(setup))?;
+        if !setup.variant.iter().any(|word| word == "rotating") {
+            return Ok(Box::new(session));
+        }
+
+        let segment_bytes = setup.segment_bytes.or(Some(ROTATING_SEGMENT_BYTES));
+        let creator = Walrus.open(&Setup { segment_bytes, settings: toml::Table::new(), ..setup.clone() })?;
+        Ok(Box::new(session.with_topic_creator(creator)))
     }
 }
 

@@ -61,9 +61,11 @@ pub(crate) struct KafkaSession {
     has_keys: bool,
     assignor: Option<Assignor>,
     usage: Usage,
-    /// Brokers of the cluster, with ids from 1.
-    nodes: i32,
     replicas: i32,
+    /// The replica sets that partitions use in turn, leader first. Empty if the broker chooses.
+    replica_sets: Vec<Vec<i32>>,
+    /// Creates the topics instead, if they need a setting that Kafka's protocol lacks.
+    topic_creator: Option<Box<dyn Session>>,
     /// librdkafka producer instances, created on first use. Producer `i` uses instance `i % len`.
     instances: Mutex<Vec<Option<Arc<Instance>>>>,
 }
@@ -98,8 +100,9 @@ impl KafkaSession {
             has_keys: setup.has_keys,
             assignor: setup.assignor,
             usage: setup.usage,
-            nodes: setup.nodes.cast_signed(),
             replicas: setup.replicas.cast_signed(),
+            replica_sets: replica_sets(setup),
+            topic_creator: None,
             instances: Mutex::new(vec![None; instances]),
         })
     }
@@ -110,6 +113,10 @@ impl KafkaSession {
             self.topic_config.push(("flush.messages", "1".to_owned()));
         }
         self
+    }
+
+    pub(super) fn with_topic_creator(self, creator: Box<dyn Session>) -> KafkaSession {
+        KafkaSession { topic_creator: Some(creator), ..self }
     }
 
     /// Returns the topic and the partition with this index.
@@ -168,14 +175,6 @@ impl KafkaSession {
         }
     }
 
-    /// Returns the replica sets that partitions use in turn, leader first. This spreads leaders evenly, which Kafka's
-    /// random assignment does not do for a handful of topics.
-    fn replica_sets(&self) -> Vec<Vec<i32>> {
-        let KafkaSession { nodes, replicas, .. } = *self;
-        let set = |first: i32| (0..replicas).map(|next| (first + next) % nodes + 1).collect();
-        if nodes > 1 { (0..nodes).map(set).collect() } else { Vec::new() }
-    }
-
     fn instance(&self, id: u32) -> Result<Arc<Instance>, DriverError> {
         let mut instances = self.instances.lock().unwrap_or_else(PoisonError::into_inner);
         let slot = id as usize % instances.len();
@@ -205,12 +204,26 @@ impl KafkaSession {
     }
 }
 
+/// Returns the setup's replica sets, or else one that starts at each node. That spreads leaders evenly, which Kafka's
+/// random assignment does not do for a handful of topics.
+fn replica_sets(setup: &Setup) -> Vec<Vec<i32>> {
+    let mut sets = setup.replica_sets.clone();
+    if sets.is_empty() && setup.nodes > 1 {
+        let starting_at = |first| (0..setup.replicas).map(|next| (first + next) % setup.nodes + 1).collect();
+        sets = (0..setup.nodes).map(starting_at).collect();
+    }
+    sets.into_iter().map(|set| set.into_iter().map(u32::cast_signed).collect()).collect()
+}
+
 impl Session for KafkaSession {
     fn create_topics(&self) -> Result<(), DriverError> {
+        if let Some(creator) = &self.topic_creator {
+            creator.create_topics()?;
+        }
+
         let admin = self.admin()?;
-        let sets = self.replica_sets();
         let count = self.topics.len() * self.partitions;
-        let assignments: Vec<&[i32]> = sets.iter().map(Vec::as_slice).cycle().take(count).collect();
+        let assignments: Vec<&[i32]> = self.replica_sets.iter().map(Vec::as_slice).cycle().take(count).collect();
         let wanted: Vec<NewTopic<'_>> = (self.topics.iter().enumerate())
             .map(|(index, name)| {
                 let own = assignments.chunks(self.partitions).nth(index);
@@ -425,13 +438,7 @@ pub(super) mod tests {
 
     #[test]
     fn leaders_are_spread_over_all_brokers() {
-        let sets = |nodes| {
-            let mut setup = setup(Path::new("/nowhere"));
-            setup.nodes = nodes;
-            setup.replicas = nodes;
-            setup.endpoint = Some("127.0.0.1:1".into());
-            KafkaSession::open(&setup).unwrap_or_else(|error| panic!("{error}")).replica_sets()
-        };
+        let sets = |nodes| replica_sets(&Setup { nodes, replicas: nodes, ..Setup::default() });
         assert_eq!(sets(3), [vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]]);
         assert!(sets(1).is_empty());
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use walrus_client::protocol::TopicSettings;
 use walrus_client::{Client, ClientConfig, ClientError, PipelineConfig, Reader, ReaderConfig};
 use walrus_common::types;
-use walrus_common::types::AckPolicy;
+use walrus_common::types::{AckPolicy, Rotation};
 
 use super::CLIENT_SETTINGS;
 use super::producer::{PipelineProducer, RequestStyle};
@@ -63,9 +63,11 @@ impl ClientSession {
             nodes: endpoint.split(',').map(ClientConfig::new).collect(),
             topics: setup.topics.clone(),
             topic_settings: TopicSettings {
+                partitions: setup.is_partitioned().then_some(setup.partitions),
+                rotation: has_word("rotating").then_some(Rotation::Always),
                 durability: Some(durability),
                 acks: has_word("all").then_some(AckPolicy::All),
-                replicas: (setup.nodes > 1).then_some(setup.replicas),
+                replicas: (setup.all_nodes() > 1).then_some(setup.replicas),
                 segment_bytes: setup.segment_bytes,
                 retention_bytes: setup.retention_bytes,
                 ..TopicSettings::default()

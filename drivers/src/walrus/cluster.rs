@@ -1,142 +1,154 @@
-//! Several brokers on loopback that form one cluster.
+//! Several brokers on this machine that form one cluster.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use walrus_client::{Client, ClientConfig};
+use serde_json::Value;
+use walrus_client::{Client, ClientConfig, ClientError};
 
 use super::server;
 use crate::ports::free_ports;
-use crate::process::{ChildProcess, Launch};
+use crate::process::ChildProcess;
 use crate::server_process::spawn;
-use crate::{DriverError, Server, Setup};
+use crate::{Cluster, DriverError, Nodes, Server, Setup};
 
-/// Timeout for all nodes to form a healthy cluster.
+/// Timeout for a node to see a healthy cluster.
 const HEALTHY_TIMEOUT: Duration = Duration::from_mins(1);
 /// Timeout for one status request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Raft ids hold a generation above the node id.
 const NODE_ID_MASK: u64 = 0xffff;
 
-/// The running nodes and what is needed to start them again.
-pub(super) struct Cluster {
-    nodes: Vec<Node>,
-    endpoint: String,
-    /// Makes `kill_leader_of` kill the Raft leader.
-    wants_raft_leader: bool,
-}
-
-struct Node {
-    launch: Launch,
-    /// `None` while the process is killed or stopped.
-    child: Option<ChildProcess>,
+pub(super) struct WalrusCluster {
+    nodes: Nodes,
     endpoint: String,
 }
 
-impl Cluster {
+impl WalrusCluster {
     /// Starts the first node, which bootstraps the cluster, and then the nodes that join it.
-    pub(super) fn start(setup: &Setup) -> Result<Cluster, DriverError> {
-        let free = free_ports(2 * setup.nodes as usize)?;
-        let ports: Vec<(u16, u16)> = free.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
-        let mut nodes = Vec::new();
-        for (node_id, (client_port, peer_port)) in (1..).zip(&ports) {
-            let others = ports.iter().filter(|(_, port)| port != peer_port);
-            let join: Vec<String> = others.map(|(_, port)| format!("127.0.0.1:{port}")).collect();
-            let launch = server::launch(setup, node_id)?
-                .arg("--client-port")
-                .arg(client_port.to_string())
-                .arg("--raft-port")
-                .arg(peer_port.to_string());
-            let endpoint = format!("127.0.0.1:{client_port}");
-            let joining = launch.clone().arg("--join").arg(join.join(","));
-            let child = spawn(if node_id == 1 { &launch } else { &joining }, &endpoint, super::is_responding)?;
+    pub(super) fn start(setup: &Setup) -> Result<WalrusCluster, DriverError> {
+        let ports = free_ports(2 * setup.all_nodes() as usize)?;
+        let client_port = |node_id: u32| ports[2 * node_id as usize - 2];
+        let peer_port = |node_id: u32| ports[2 * node_id as usize - 1];
+
+        let mut nodes = Nodes::default();
+        for node_id in 1..=setup.all_nodes() {
+            let founding = server::launch(setup, node_id)?
+                .arg(format!("--client-port={}", client_port(node_id)))
+                .arg(format!("--raft-port={}", peer_port(node_id)));
+            let others = (1..=setup.nodes).filter(|other| *other != node_id);
+            let joining = others.fold(founding.clone(), |launch, other| {
+                launch.arg(format!("--join={}:{}", setup.host(other).address, peer_port(other)))
+            });
+
+            let endpoint = format!("{}:{}", setup.host(node_id).address, client_port(node_id));
+            let first = if node_id == 1 { &founding } else { &joining };
+            let process = (node_id <= setup.nodes).then(|| spawn(first, &endpoint, super::is_responding));
             // At a restart, every node joins the others.
-            nodes.push(Node { launch: joining, child: Some(child), endpoint });
+            nodes.push(joining, endpoint, process.transpose()?);
         }
-        let endpoints: Vec<&str> = nodes.iter().map(|node| node.endpoint.as_str()).collect();
-        let wants_raft_leader = setup.variant.iter().any(|word| word == "raft");
-        let cluster = Cluster { endpoint: endpoints.join(","), nodes, wants_raft_leader };
+
+        let mut cluster = WalrusCluster { endpoint: nodes.bootstrap(), nodes };
         cluster.wait_healthy()?;
         Ok(cluster)
     }
 
-    fn wait_healthy(&self) -> Result<(), DriverError> {
-        let deadline = Instant::now() + HEALTHY_TIMEOUT;
-        while !self.nodes.iter().all(|node| node.is_healthy(self.nodes.len())) {
-            if Instant::now() > deadline {
-                return Err(DriverError::System(format!("no healthy cluster after {HEALTHY_TIMEOUT:?}")));
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        Ok(())
+    fn wait_healthy(&mut self) -> Result<(), DriverError> {
+        let count = self.nodes.up().count();
+        self.nodes.wait_ready(HEALTHY_TIMEOUT, |endpoint| is_healthy(endpoint, count))
     }
 
-    /// Returns the id of the node that a failover kills: for the `raft` variant the Raft leader, and otherwise the
-    /// topic's leader. If that is also the Raft leader, the next node takes its place, as with Kafka's controller.
-    fn victim(&self, topic: &str) -> Option<u64> {
-        let metrics = |node: &Node| node.ask(|client| Some(client.metrics().ok()?.to_owned()));
-        let raft_leader = self.nodes.iter().find_map(|node| metrics(node)?["current_leader"].as_u64())? & NODE_ID_MASK;
-        if self.wants_raft_leader {
-            return Some(raft_leader);
-        }
-        let state = |node: &Node| node.ask(|client| Some(client.state(topic).ok()?.to_owned()));
-        let leader = self.nodes.iter().find_map(|node| state(node)?["leader_node"].as_u64())? & NODE_ID_MASK;
-        Some(if leader == raft_leader { leader % self.nodes.len() as u64 + 1 } else { leader })
+    /// Returns the answer of the first node that has one. `what` names it in the error.
+    fn ask_any<T>(&self, what: &str, answer: impl Fn(&str) -> Option<T>) -> Result<T, DriverError> {
+        let found = self.nodes.up().find_map(|(_, endpoint)| answer(endpoint));
+        found.ok_or_else(|| DriverError::System(format!("no node knows {what}")))
     }
 }
 
-impl Node {
-    /// Returns true if the node is ready and sees enough voters for a cluster of `nodes`.
-    fn is_healthy(&self, nodes: usize) -> bool {
-        let voters = if nodes == 4 { 3 } else { nodes.min(5) };
-        let Some(metrics) = self.ask(|client| Some(client.metrics().ok()?.to_owned())) else { return false };
-        let configs = &metrics["membership_config"]["membership"]["configs"];
-        metrics["walrus"]["ready"] == true
-            && configs.as_array().is_some_and(|configs| configs.len() == 1)
-            && configs[0].as_array().is_some_and(|ids| ids.len() >= voters)
+/// Returns true if the node is ready and sees enough voters for a cluster of `nodes`.
+fn is_healthy(endpoint: &str, nodes: usize) -> bool {
+    let voters = if nodes == 4 { 3 } else { nodes.min(5) };
+    let Some(metrics) = ask(endpoint, Client::metrics) else { return false };
+    let configs = &metrics["membership_config"]["membership"]["configs"];
+    metrics["walrus"]["ready"] == true
+        && configs.as_array().is_some_and(|configs| configs.len() == 1)
+        && configs[0].as_array().is_some_and(|ids| ids.len() >= voters)
+}
+
+fn ask(endpoint: &str, request: impl FnOnce(&mut Client) -> Result<&str, ClientError>) -> Option<Value> {
+    let config = ClientConfig {
+        connect_timeout: RESPONSE_TIMEOUT,
+        request_timeout: RESPONSE_TIMEOUT,
+        ..ClientConfig::new(endpoint)
+    };
+    let mut client = Client::with_config(config).ok()?;
+    serde_json::from_str(request(&mut client).ok()?).ok()
+}
+
+fn node_id(value: &Value) -> Option<u32> {
+    Some((value.as_u64()? & NODE_ID_MASK) as u32)
+}
+
+impl Cluster for WalrusCluster {
+    fn nodes(&mut self) -> &mut Nodes {
+        &mut self.nodes
     }
 
-    fn ask(&self, question: impl FnOnce(&mut Client) -> Option<String>) -> Option<serde_json::Value> {
-        let config = ClientConfig {
-            connect_timeout: RESPONSE_TIMEOUT,
-            request_timeout: RESPONSE_TIMEOUT,
-            ..ClientConfig::new(&*self.endpoint)
-        };
-        let mut client = Client::with_config(config).ok()?;
-        serde_json::from_str(&question(&mut client)?).ok()
+    fn controller(&self) -> Result<u32, DriverError> {
+        self.ask_any("the Raft leader", |endpoint| node_id(&ask(endpoint, Client::metrics)?["current_leader"]))
+    }
+
+    fn leader_of(&self, topic: &str) -> Result<u32, DriverError> {
+        // `STATE` would be forwarded to the leader, which may be frozen.
+        self.ask_any(&format!("the leader of {topic}"), |endpoint| {
+            let partitions = ask(endpoint, Client::topics)?;
+            let is_first =
+                |partition: &&Value| partition["topic"] == topic || partition["topic"] == format!("{topic}/0");
+            node_id(&partitions.as_array()?.iter().find(is_first)?["leader_node"])
+        })
+    }
+
+    fn replicas_of(&self, topic: &str) -> Result<Vec<u32>, DriverError> {
+        self.ask_any(&format!("the replicas of {topic}"), |endpoint| {
+            ask(endpoint, |client| client.state(topic))?["replicas"].as_array()?.iter().map(node_id).collect()
+        })
+    }
+
+    fn raft_entries(&self) -> Result<u64, DriverError> {
+        // A node with a slow disk lags behind the others.
+        let last_index = |(_, endpoint)| ask(endpoint, Client::metrics)?["last_log_index"].as_u64();
+        let last_index = self.nodes.up().filter_map(last_index).max();
+        Ok(1 + last_index.ok_or_else(|| DriverError::System("no node reports the end of its Raft log".into()))?)
+    }
+
+    fn has_joined(&self) -> bool {
+        let is_ready = |metrics: Value| metrics["walrus"]["ready"] == true;
+        self.nodes.up().all(|(_, endpoint)| ask(endpoint, Client::metrics).is_some_and(is_ready))
     }
 }
 
-impl Server for Cluster {
+impl Server for WalrusCluster {
     fn endpoint(&self) -> &str {
         &self.endpoint
     }
 
     fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().filter_map(|node| Some(node.child.as_ref()?.pid())).collect()
+        self.nodes.pids()
     }
 
-    fn kill_leader_of(&mut self, topic: &str) -> Result<(), DriverError> {
-        let node = self.victim(topic).and_then(|leader| self.nodes.get_mut(leader.checked_sub(1)? as usize));
-        let child = node.and_then(|node| node.child.take());
-        child.map_or_else(|| Err(DriverError::System(format!("{topic} has no leader"))), |mut child| child.kill())
+    fn as_cluster(&mut self) -> Result<&mut dyn Cluster, DriverError> {
+        Ok(self)
     }
 
     fn kill(&mut self) -> Result<(), DriverError> {
-        self.nodes.iter_mut().filter_map(|node| node.child.take()).try_for_each(|mut child| child.kill())
+        self.nodes.kill_all()
     }
 
     fn restart(&mut self) -> Result<(), DriverError> {
-        // Start all nodes before waiting, because none is ready without a majority.
-        for node in self.nodes.iter_mut().filter(|node| node.child.is_none()) {
-            node.child = Some(node.launch.spawn()?);
-        }
+        self.nodes.restart()?;
         self.wait_healthy()
     }
 
     fn stop(&mut self) -> Result<(), DriverError> {
-        self.nodes
-            .iter_mut()
-            .filter_map(|node| node.child.take())
-            .try_for_each(|mut child| child.stop(ChildProcess::STOP_GRACE))
+        self.nodes.stop_all(ChildProcess::STOP_GRACE)
     }
 }

@@ -6,7 +6,7 @@
 //! - `put-direct`: sends to the topic's leader, found with `STATE`, as Kafka's clients do with metadata.
 //! - `append`: batches the records of a topic into `APPEND` requests.
 //! - `all`: an acknowledgement needs every replica (`acks=all` in `REGISTER`) instead of a majority.
-//! - `raft`: a failover run kills the Raft leader.
+//! - `pwrite`: the broker runs without `io_uring`.
 //!
 //! Settings: `server`, a table of the binary's own flags without dashes, and those of the client,
 //! listed in [`CLIENT_SETTINGS`].

@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::cluster::Cluster;
+use super::cluster::WalrusCluster;
 use crate::process::{Launch, io_error};
 use crate::server_process::ServerProcess;
 use crate::{DriverError, Durability, Server, Setup, Tools};
+
+const BACKLOG_FLAG: &str = "--writeback-backlog-bytes=";
 
 /// Returns the path of the binary, or an error if it is missing.
 pub(super) fn binary(tools: &Tools) -> Result<&Path, DriverError> {
@@ -24,8 +26,8 @@ pub(super) fn start(setup: &Setup) -> Result<Box<dyn Server>, DriverError> {
             remedy: "use page-cache or synced durability".into(),
         });
     }
-    if setup.nodes > 1 {
-        return Ok(Box::new(Cluster::start(setup)?));
+    if setup.all_nodes() > 1 || !setup.hosts.is_empty() {
+        return Ok(Box::new(WalrusCluster::start(setup)?));
     }
     start_alone(launch(setup, 1)?, super::is_responding)
 }
@@ -42,21 +44,39 @@ pub(crate) fn start_alone(
 
 /// Builds a node's command line, without its ports.
 pub(crate) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError> {
-    let dir = if setup.nodes > 1 { setup.data_dir.join(format!("node{node_id}")) } else { setup.data_dir.clone() };
+    let dir = setup.node_dir(node_id);
+    let host = setup.host(node_id);
     let mut launch = Launch::new(binary(&setup.tools)?, dir.join("server.log"))
         .arg("--node-id")
         .arg(node_id.to_string())
         .arg("--data-dir")
-        .arg(dir.join("data"))
+        .arg(host.disk.as_ref().unwrap_or(&dir).join("data"))
         .env("RUST_LOG", "warn")
         .slow_fsync(setup.has_slow_fsync);
+
+    if setup.variant.iter().any(|word| word == "pwrite") {
+        launch = launch.arg("--disable-io-uring");
+    }
+    if !host.address.is_loopback() {
+        // Such an address is in a network namespace that only the harness reaches.
+        let address = host.address;
+        launch = launch.arg("--insecure").arg(format!("--client-host={address}")).arg(format!("--raft-host={address}"));
+    }
+
+    // The broker derives its default from the machine's limit on dirty pages, and does not see that of a device. Half
+    // of the limit is where the kernel starts writeback, and the backlog must stay below that with what it overshoots.
+    let flags = flags(setup)?;
+    if let Some(dirty_bytes) = host.dirty_bytes.filter(|_| !flags.iter().any(|flag| flag.starts_with(BACKLOG_FLAG))) {
+        launch = launch.arg(format!("{BACKLOG_FLAG}{}", dirty_bytes / 5 * 2));
+    }
+
     if let Some(bucket) = setup.bucket_dir() {
         let failed = |source| io_error(&format!("creating {}", bucket.display()), source);
         std::fs::create_dir_all(&bucket).map_err(failed)?;
         let absolute = bucket.canonicalize().map_err(failed)?;
         launch = launch.arg("--remote-storage").arg(format!("file://{}", absolute.display()));
     }
-    Ok(flags(setup)?.iter().fold(launch, Launch::arg))
+    Ok(flags.iter().fold(launch, Launch::arg).on(&host))
 }
 
 /// Asks the broker whether it accepts the setup's flags.

@@ -27,13 +27,13 @@ pub(super) fn draw(area: &Area<'_>, figure: &Figure) -> Drawn {
     let mut rest = area.clone();
     for (place, section) in figure.sections.iter().enumerate() {
         heading(&take(&mut rest, HEADING), section)?;
-        let axis = if place + 1 == figure.sections.len() { AXIS } else { 0 };
+        let axis = if place + 1 == figure.sections.len() && figure.tick.is_some() { AXIS } else { 0 };
         let rows = take(&mut rest, ROW * section.bars.len() as u32 + axis);
         for (middle, bar) in (ROW as i32 / 2..).step_by(ROW as usize).zip(&section.bars) {
             rows.draw_text(&bar.name, &bold(14, Tone::INK), (0, middle - 8))?;
             rows.draw_text(&bar.variant, &plain(12, Tone::MUTED), (0, middle + 9))?;
         }
-        chart(&rows, figure, &section.bars, axis)?;
+        chart(&rows, figure, section, axis)?;
     }
     Ok(())
 }
@@ -48,8 +48,9 @@ fn heading(area: &Area<'_>, section: &Section) -> Drawn {
 }
 
 /// Draws bars with their ranges and values. `axis` is the height of the axis, or 0 for none.
-fn chart(area: &Area<'_>, figure: &Figure, bars: &[Bar], axis: u32) -> Drawn {
-    let scale = figure.scale();
+fn chart(area: &Area<'_>, figure: &Figure, section: &Section, axis: u32) -> Drawn {
+    let bars = &section.bars;
+    let scale = figure.scale(section);
     let mut chart = ChartBuilder::on(area)
         .margin_left(NAMES)
         .margin_right(VALUES)
@@ -58,7 +59,7 @@ fn chart(area: &Area<'_>, figure: &Figure, bars: &[Bar], axis: u32) -> Drawn {
     mesh(&mut chart)
         .disable_mesh()
         .x_labels(6)
-        .x_label_formatter(&|value| if *value > 0.0 { (figure.tick)(*value) } else { "0".to_owned() })
+        .x_label_formatter(&|value| figure.tick.filter(|_| *value > 0.0).map_or("0".to_owned(), |tick| tick(*value)))
         .draw()?;
     let rows = || bars.iter().enumerate().map(|(row, bar)| (row as f64 + 0.5, bar));
     chart.draw_series(rows().map(|(y, bar)| {

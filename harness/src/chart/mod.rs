@@ -18,6 +18,7 @@ mod plots;
 #[cfg(feature = "png")]
 mod png;
 pub mod svg;
+pub mod traffic;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -42,10 +43,10 @@ pub const HEADLINES: &str = "headlines";
 pub struct Figure {
     pub title: String,
     pub subtitle: String,
-    /// All bars share one scale. The chart of a sweep has none.
+    /// The chart of a sweep has none.
     pub sections: Vec<Section>,
-    /// Formats a value on the axis of the bars.
-    pub tick: fn(f64) -> String,
+    /// Formats a value on the axis that all bars share. `None` if each section has a unit and a scale of its own.
+    pub tick: Option<fn(f64) -> String>,
     pub plot: Option<Plot>,
 }
 
@@ -76,6 +77,8 @@ pub enum Plot {
     Percentiles(Vec<Series>),
     /// A measure over a swept parameter.
     Curves(curve::Curves),
+    /// Results beside the traffic of each node's own disk or link.
+    Traffic(Vec<traffic::Panel>),
 }
 
 /// A line in a plot.
@@ -100,10 +103,11 @@ pub struct Strip {
 }
 
 impl Figure {
-    /// Returns the value that spans the full width. A range beyond it is clipped, so that one outlier does not shrink
-    /// every bar.
-    pub fn scale(&self) -> f64 {
-        let bars = self.sections.iter().flat_map(|section| &section.bars);
+    /// Returns the value that spans the full width in a section. A range beyond it is clipped, so that one outlier does
+    /// not shrink every bar.
+    pub fn scale(&self, section: &Section) -> f64 {
+        let sharing = if self.tick.is_some() { &self.sections } else { std::slice::from_ref(section) };
+        let bars = sharing.iter().flat_map(|section| &section.bars);
         let (median, max) = bars.fold((0.0, 0.0), |(median, max), bar| {
             (bar.reading.spread.median.max(median), bar.reading.spread.max.max(max))
         });

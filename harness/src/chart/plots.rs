@@ -3,7 +3,7 @@
 use plotters::prelude::*;
 
 use super::canvas::{Area, Drawn, bold, mesh, plain, take, write_at_right};
-use super::{Plot, Series, Strip, Tone, curve};
+use super::{Plot, Series, Strip, Tone, curve, traffic};
 use crate::results::units::{human, human_us, seconds, three_digits};
 
 /// Heights in pixels: of a strip's name and its chart, of the percentile chart, of the horizontal axis, and of a line
@@ -29,11 +29,12 @@ const SOLID: Dashes = (u16::MAX as u32, 0);
 pub(super) const DASHED: Dashes = (7, 5);
 const DOTTED: Dashes = (3, 4);
 
-pub(super) fn height(plot: &Plot) -> u32 {
+pub(super) fn height(plot: &Plot, width: u32) -> u32 {
     match plot {
         Plot::Timeline { strips, .. } => strips.len() as u32 * (STRIP_NAME + STRIP) + AXIS + LEGEND,
         Plot::Percentiles(series) => CURVES + AXIS + series.len() as u32 * LEGEND,
         Plot::Curves(curves) => curve::height(curves),
+        Plot::Traffic(panels) => traffic::height(panels, width),
     }
 }
 
@@ -42,6 +43,7 @@ pub(super) fn draw(area: &Area<'_>, plot: &Plot) -> Drawn {
         Plot::Timeline { strips, limit } => timeline(area, strips, limit.as_ref()),
         Plot::Percentiles(series) => percentiles(area, series),
         Plot::Curves(curves) => curve::draw(area, curves),
+        Plot::Traffic(panels) => traffic::draw(area, panels),
     }
 }
 

@@ -18,7 +18,7 @@ const PAGE_WIDTHS: [(&str, u32); 3] = [("phone", 348), ("tablet", 700), ("deskto
 /// Draws a figure as a standalone image.
 pub fn image(figure: &Figure) -> String {
     let lines = figure.subtitle.lines().count() as u32;
-    let plot_height = figure.plot.as_ref().map_or(0, plots::height);
+    let plot_height = figure.plot.as_ref().map_or(0, |plot| plots::height(plot, WIDTH - 2 * MARGIN));
     let height = 2 * MARGIN + TITLE + lines * LINE + bars::height(figure) + plot_height;
     let drawing = render((WIDTH, height), |area| {
         let mut rest = heading(area, &figure.title, &figure.subtitle)?;
@@ -54,7 +54,7 @@ pub(super) fn standalone(title: &str, height: u32, drawing: &str) -> String {
 
 /// Draws a plot for the page.
 pub fn plot(plot: &Plot) -> Markup {
-    at_page_widths(|width| render((width, plots::height(plot)), |area| plots::draw(area, plot)))
+    at_page_widths(|width| render((width, plots::height(plot, width)), |area| plots::draw(area, plot)))
 }
 
 /// Draws the whole result for the page.

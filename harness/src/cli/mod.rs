@@ -97,7 +97,8 @@ struct Folders {
 #[derive(Debug, Args)]
 struct RunArgs {
     /// Profile that selects rows, durations and rounds: smoke, quick, reference (used for `results/reference`),
-    /// baseline (the default with --baseline), or a TOML file like those in harness/profiles.
+    /// design (what each idea of Walrus is worth), baseline (the default with --baseline), or a TOML file like those in
+    /// harness/profiles.
     #[arg(long, default_value = "quick", default_value_if("baseline", ArgPredicate::IsPresent, "baseline"))]
     profile: String,
     /// Run these workloads instead of the profile's: names of built-in ones, or paths of TOML files or of OpenMessaging
@@ -205,6 +206,8 @@ fn run(args: &RunArgs, is_dry_run: bool) -> Result<i32, String> {
     let mut skipped = if clusters.is_empty() { BTreeSet::new() } else { select::remote(&mut plan, &clusters) };
     let missing = preflight::missing(&plan, &tools);
     skipped.append(&mut select::local(&mut plan, &tools, &missing));
+    let bench = BenchDir::make(&args.bench_dir)?;
+    skipped.append(&mut select::with_hosts(&mut plan, &bench.0)?);
     plan.notes.iter().for_each(|note| eprintln!("{}", note.trim_end()));
     skipped.iter().for_each(|skipped| eprintln!("{skipped}"));
     if plan.blocks.is_empty() && plan.survival.is_empty() {
@@ -216,7 +219,6 @@ fn run(args: &RunArgs, is_dry_run: bool) -> Result<i32, String> {
     let before = ResumeState::of(&out).map_err(|error| error.to_string())?;
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
 
-    let bench = BenchDir::make(&args.bench_dir)?;
     let env = Env { raw_settings: before.raw_settings, ..environment(tools, &bench.0) };
     let found = preflight::check(&plan, &env);
     let mut warnings = report_findings(missing.into_values().chain(found).collect())?;

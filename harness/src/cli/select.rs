@@ -1,6 +1,7 @@
 //! Narrows a plan to what can run on this machine or on remote clusters, and says why the rest cannot.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use serde::Serialize;
 use walrus_drivers::remote::RemoteCluster;
@@ -11,6 +12,7 @@ use crate::plan::profile::{RowName, natural_deployment};
 use crate::plan::{Block, MODEL, Plan, limits, survival};
 use crate::results::case::Case;
 use crate::results::survival::NAME as SURVIVAL;
+use crate::run::hosts::Hosts;
 use crate::run::preflight::Finding;
 
 /// A workload, or a part of one, that cannot run. Listed in `env.json`.
@@ -76,6 +78,28 @@ pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, F
     }
     survival::choose(&mut plan.survival, |name, setting| can_run(name, natural_deployment(name), setting.durability()));
     skipped
+}
+
+/// Prepares this process for the cases with disks or links of their own, and removes those that are impossible here.
+pub(super) fn with_hosts(plan: &mut Plan, bench_dir: &Path) -> Result<BTreeSet<Skipped>, String> {
+    let dir = tempfile::tempdir_in(bench_dir).map_err(|error| format!("{}: {error}", bench_dir.display()))?;
+    let obstacle = |case: &Case| match Hosts::prepare(case, dir.path()).err()? {
+        walrus_faults::Error::NotAllowed => Some(
+            "a disk or a link for each node needs root; put sudo env \"PATH=$PATH\" \"HOME=$HOME\" before the command"
+                .into(),
+        ),
+        error => Some(format!("failed to give a node its own disk or link: {error}")),
+    };
+
+    let mut obstacles = BTreeMap::new();
+    let mut skipped = BTreeSet::new();
+    plan.blocks.retain(|Block { workload, case, .. }| {
+        let needs = [case.disk_bytes_per_s, case.link_bytes_per_s].map(|speed| speed.is_some());
+        let reason = obstacles.entry(needs).or_insert_with(|| if case.has_hosts() { obstacle(case) } else { None });
+        skipped.extend(reason.iter().map(|reason| Skipped::new(workload, "", reason)));
+        reason.is_none()
+    });
+    Ok(skipped)
 }
 
 /// Mounts a disk, because even root cannot do that in most containers.

@@ -8,8 +8,9 @@ pub(crate) struct BenchDir(pub(crate) PathBuf);
 impl BenchDir {
     const PREFIX: &str = "walrus-bench-";
 
-    /// Creates the directory under `parent`.
+    /// Creates the directory under `parent`, after removing what killed runs have left behind.
     pub(crate) fn make(parent: &Path) -> Result<BenchDir, String> {
+        walrus_faults::remove_abandoned_disks();
         Self::remove_stale(parent);
         let dir = parent.join(format!("{}{}", Self::PREFIX, std::process::id()));
         std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;

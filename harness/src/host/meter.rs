@@ -31,6 +31,7 @@ pub struct Meter {
     delayed: Delayed,
     machine: MachineCpu,
     jit: Jit,
+    ring_operations: Option<u64>,
     threads_before: HashMap<u32, Duration>,
     threads: HashMap<u32, Duration>,
     sampled: Duration,
@@ -43,6 +44,7 @@ impl Meter {
         server_pids.iter().flatten().for_each(|pid| proc::reset_rss_peak(*pid));
         let threads_before = proc::thread_cpu(worker_pid);
         Meter {
+            ring_operations: proc::io_uring_operations(server_pids.as_deref().unwrap_or(&[worker_pid])),
             started: Instant::now(),
             worker_pid,
             worker: ProcessUse::read(worker_pid),
@@ -85,7 +87,10 @@ impl Meter {
             .device
             .as_ref()
             .and_then(|device| Some(device.read().flushes?.saturating_sub(self.device_before.flushes?)));
+        let ring_operations = proc::io_uring_operations(self.server_pids.as_deref().unwrap_or(&[self.worker_pid]));
+
         Reading {
+            ring_operations: ring_operations.map(|now| now.saturating_sub(self.ring_operations.unwrap_or(0))),
             elapsed: self.started.elapsed(),
             client_cpu: worker.cpu.saturating_sub(self.worker.cpu),
             server_cpu: server.map(|server| server.cpu.saturating_sub(self.server.cpu)),
@@ -113,6 +118,8 @@ pub struct Reading {
     rss_added_bytes: u64,
     device_flushes: Option<u64>,
     delayed: Delayed,
+    /// `None` without an `io_uring`.
+    ring_operations: Option<u64>,
     steal_pct: f64,
     /// The JIT compiler's percentage of a JVM server's CPU time.
     pub jit_pct: Option<f64>,
@@ -132,6 +139,8 @@ impl Reading {
             (row.payload_bytes_total > 0).then(|| self.written_bytes as f64 / row.payload_bytes_total as f64);
         row.peak_rss_mb = Some(self.rss_peak_bytes as f64 / 1e6);
         row.device_flushes = self.device_flushes;
+        row.io_uring = (!row.flags.has(Flag::External)).then_some(self.ring_operations.is_some());
+        row.io_uring_operations = self.ring_operations;
         row.steal_pct = Some(self.steal_pct);
         if self.is_client_bound(cores, row.flags.has(Flag::External)) {
             row.flags.add(Flag::ClientBound);
@@ -140,7 +149,7 @@ impl Reading {
             row.flags.add(Flag::Pinned);
         }
         row.jit_pct = self.jit_pct;
-        if self.jit_pct.is_some_and(|pct| pct > jit::BUSY_PCT) {
+        if self.jit_pct.is_some_and(|pct| pct > jit::BUSY_PCT) && !row.case.kind.is_throttled() {
             row.flags.add(Flag::NotWarm);
         }
     }

@@ -6,6 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// Attempts to read the counters of an `io_uring`.
+const RING_READS_MAX: usize = 1000;
+
 /// CPU, memory and write counters of a process. All are zero after it exits.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProcessUse {
@@ -39,6 +42,20 @@ impl ProcessUse {
             rss_peak_bytes: sum.rss_peak_bytes + one.rss_peak_bytes,
         })
     }
+}
+
+/// Returns the number of operations that the processes have submitted to their open `io_uring` instances, or `None` if
+/// they have none. The kernel is asked, because a broker may have fallen back to blocking calls.
+pub fn io_uring_operations(pids: &[u32]) -> Option<u64> {
+    let descriptors = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten();
+    let rings =
+        descriptors.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| to == Path::new("anon_inode:[io_uring]")));
+    let submitted = |ring: fs::DirEntry| {
+        let info = ring.path().with_file_name("../fdinfo").join(ring.file_name());
+        // The kernel leaves the counters out while a thread is submitting.
+        (0..RING_READS_MAX).find_map(|_| field(&fs::read_to_string(&info).ok()?, "SqTail:")).unwrap_or(0)
+    };
+    rings.map(submitted).reduce(|sum, count| sum + count)
 }
 
 /// Resets the peak resident memory of `pid`, because a server may have served earlier runs.

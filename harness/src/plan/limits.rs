@@ -24,11 +24,17 @@ pub fn obstacle(system: &dyn System, row: &RowName, case: &Case) -> Option<Strin
     // The harness can change only the brokers whose drivers are written in Rust.
     let is_managed =
         registry::driver(&row.system).is_some() && row.deployment == Deployment::Networked && !row.is_raw();
-    let changes_broker =
-        case.tls || case.tiered || case.slow_fsync || matches!(case.kind, Kind::Compaction | Kind::Queue);
+    let changes_broker = case.has_own_cluster()
+        || case.tls
+        || case.tiered
+        || case.slow_fsync
+        || matches!(case.kind, Kind::Compaction | Kind::Queue);
     let has_segments = case.retention_bytes.is_some() || case.segment_bytes.is_some();
     let has_flags = case.settings().keys().any(|key| key.starts_with("walrus."));
     let is_random = case.body == Content::Random && case.compressible_pct == 0;
+    let is_walrus_broker = is_managed && row.system.starts_with("walrus");
+    let has_word = |word: &str| row.words().iter().any(|own| own == word);
+
     let obstacles = [
         (!system.offers(case.durability), "it has no setting for this `durability`"),
         (case.nodes > 1 && !is_managed, "it runs on one node"),
@@ -37,8 +43,12 @@ pub fn obstacle(system: &dyn System, row: &RowName, case: &Case) -> Option<Strin
         (case.kind == Kind::Queue && client != Client::Light, "a queue needs the light client"),
         (case.kind.is_read() && row.ceiling().is_some(), "it stores nothing that can be read"),
         (client == Client::Java && (!is_random || case.prime_partitions), "the Java worker only writes random records"),
+        (client == Client::Java && case.has_own_cluster(), "the Java worker measures no ramp and no pauses"),
+        (has_word("rotating") && !is_walrus_broker, "only a Walrus broker has the variant rotating"),
+        (has_word("rotating") && case.tls, "the variant rotating creates its topics without `tls`"),
+        (has_word("pwrite") && !is_walrus_broker, "only a Walrus broker has the variant pwrite"),
         (has_flags && row.system == "walrus-embedded", "the library does not have the broker's flags"),
-        (case.idempotent == Some(false) && row.words().contains(&"idempotent".into()), "this variant is idempotent"),
+        (case.idempotent == Some(false) && has_word("idempotent"), "this variant is idempotent"),
     ];
     obstacles.into_iter().find(|(applies, _)| *applies).map(|(_, reason)| reason.to_owned())
 }
@@ -64,7 +74,8 @@ fn librdkafka_key(case: &Case) -> Option<String> {
 pub fn remote_obstacle(case: &Case) -> Option<&'static str> {
     let has_server_setting = case.settings().keys().any(|key| key.starts_with("kafka.") || key.starts_with("walrus."));
     match case.kind {
-        Kind::Failover => Some("the harness cannot kill a remote broker"),
+        _ if case.events.is_some() => Some("the harness cannot kill a remote broker, or apply other events to it"),
+        _ if case.has_hosts() => Some("the harness cannot throttle a remote broker"),
         Kind::ReadCold => Some("cold reads need control over the brokers' page cache"),
         Kind::Compaction => Some("the harness cannot see when a remote broker has finished compacting"),
         Kind::Queue => Some("the light client supports share groups only on a single broker"),

@@ -31,11 +31,6 @@ use walrus_worker::protocol::Load;
 /// The system whose rows a system runs if no workload lists it. A remote cluster also takes its client settings.
 pub const MODEL: &str = "kafka";
 
-/// Duration of a failover run in seconds. It must outlast Kafka's default broker session timeout of 9 s.
-pub const FAILOVER_S: f64 = 30.0;
-/// Seconds into a failover run at which the leader is killed.
-pub const KILL_AT_S: f64 = 10.0;
-
 /// Records per second on the quiet topic of a sustained run.
 const QUIET_PER_S: f64 = 100.0;
 /// No profile shrinks the retention of a partition below this, so that a segment stays larger than a batch.
@@ -103,7 +98,7 @@ impl Block {
                 row.variant.contains("vanilla"),
                 row.is_control,
                 case.replicas > 1,
-                case.kind == Kind::Failover,
+                case.has_own_cluster(),
                 case.kind == Kind::Compaction,
                 case.kind == Kind::Queue,
                 case.tls,
@@ -261,7 +256,8 @@ impl Plan {
             Kind::Timed | Kind::Queue => profile.timed_s,
             Kind::Tail => profile.open_s,
             Kind::Backlog => profile.sustained_s,
-            Kind::Failover => FAILOVER_S,
+            // These must have a `round_s`.
+            Kind::Failover | Kind::Capacity | Kind::Fill => 0.0,
             // The first transactions also open the partitions, so a longer round dilutes that cost.
             Kind::Transactions => 2.0 * profile.timed_s,
         };
@@ -278,6 +274,7 @@ impl Plan {
             _ => None,
         };
 
+        let first_event_s = case.events().first().map(|event| event.at.as_secs_f64());
         Load {
             record_bytes: case.record_bytes(),
             body: case.body(),
@@ -286,14 +283,14 @@ impl Plan {
             is_burst: case.kind == Kind::Burst,
             primes_partitions: case.prime_partitions,
             rate_per_s: case.rate_per_s.map(|rate| rate as f64),
-            warmup_s: if case.rate_per_s.is_some() { warmup_s } else { 0.0 },
+            warmup_s: if case.rate_per_s.is_some() { warmup_s } else { case.extra_warmup_s.into() },
             tail: case.kind.is_end_to_end(),
             groups: case.groups,
             members: case.members,
-            has_ramp: case.kind.has_ramp(),
+            has_ramp: case.kind.has_ramp() || case.kind == Kind::Capacity,
             fills_retention: case.fill_retention,
             quiet_per_s: (case.kind == Kind::Sustained && !row.is_raw()).then_some(QUIET_PER_S),
-            kill_at_s: (case.kind == Kind::Failover).then_some(KILL_AT_S),
+            pauses_after_s: first_event_s.or(case.kind.is_throttled().then_some(0.0)),
             ack_log: None,
         }
     }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use walrus_drivers::{Ceiling, Deployment, registry};
 
 /// The keywords of which a row's variant consists.
-pub const VARIANT_WORDS: [&str; 13] = [
+pub const VARIANT_WORDS: [&str; 14] = [
     "tuned",
     "vanilla",
     "light",
@@ -18,16 +18,18 @@ pub const VARIANT_WORDS: [&str; 13] = [
     "append",
     "direct",
     "all",
-    "raft",
+    "rotating",
+    "pwrite",
     "batch",
     "fd",
     "mmap",
 ];
 
-const TEXTS: [(&str, &str); 4] = [
+const TEXTS: [(&str, &str); 5] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("quick", include_str!("../../profiles/quick.toml")),
     ("reference", include_str!("../../profiles/reference.toml")),
+    ("design", include_str!("../../profiles/design.toml")),
     ("baseline", include_str!("../../profiles/baseline.toml")),
 ];
 

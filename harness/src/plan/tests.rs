@@ -118,7 +118,7 @@ fn a_block_is_removed_with_its_last_system() {
 fn chosen_workloads_keep_the_order_of_the_command_line() {
     let plan = plan("quick", &["failover", "writes-burst"], &["walrus-kafka"]);
     let names: Vec<&str> = plan.blocks.iter().map(|block| block.workload.as_str()).collect();
-    assert_eq!(names, ["failover", "writes-burst"]);
+    assert_eq!(names, ["failover", "failover", "writes-burst"]);
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() 
         ("typical-tiered", 1),
         ("queue", 4),
         ("sustained", 2),
-        ("failover", 1),
+        ("failover", 2),
         ("transactions-slow-fsync", 2),
         ("queue-slow-fsync", 4),
         ("offsets-slow-fsync", 1),

@@ -6,6 +6,7 @@ use super::line::Line;
 use super::scorecard::Scorecard;
 use super::sweep::Sweep;
 use super::view::{self, View};
+use super::{design, hosts};
 use crate::chart::overview::{Overview, Row};
 use crate::chart::{Bar, Figure, Plot, Section, Series, Strip};
 use crate::results::case::Kind;
@@ -19,6 +20,8 @@ use crate::results::{RowGroup, RowKey, labels};
 /// The charts of a run, by tab.
 #[derive(Debug, Default)]
 pub struct Figures {
+    /// The answers to questions about the design.
+    pub answers: Vec<Figure>,
     pub first: Option<Figure>,
     /// The main curve of each featured sweep. The other curves are in the tabs.
     pub sweeps: Vec<Figure>,
@@ -30,7 +33,8 @@ pub struct Figures {
 
 impl Figures {
     pub fn of(view: &View<'_>) -> Self {
-        let mut all = Self { first: first(view), ..Self::default() };
+        let answers = design::answers(view).into_iter().map(|answer| answer.figure).collect();
+        let mut all = Self { answers, first: first(view), ..Self::default() };
         for sweep in Sweep::all(view) {
             for (index, measure) in sweep.measures().into_iter().enumerate() {
                 let place =
@@ -55,6 +59,7 @@ impl Figures {
                 }
                 all.tab(measure, is_first).extend(figure(view, case, &groups, measure).map(|figure| match measure {
                     Measure::P99Us => with_percentiles(figure, view, case),
+                    _ if is_first && case.case.kind.is_throttled() => with_traffic(figure, view, case),
                     _ if is_first => with_timeline(figure, view, case),
                     _ => figure,
                 }));
@@ -74,21 +79,24 @@ impl Figures {
         }
     }
 
-    /// Returns the charts that open the report: the burst and the sweeps, or else the chart of the first case.
+    /// Returns the charts that open the report: the answers, the burst and the sweeps, or else the first case.
     pub fn main(&self) -> Vec<&Figure> {
-        let count = (usize::from(self.first.is_some()) + self.sweeps.len()).max(1);
+        let count = (self.answers.len() + usize::from(self.first.is_some()) + self.sweeps.len()).max(1);
         self.iter().take(count).collect()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Figure> {
         let tabs = [&self.sweeps, &self.throughput, &self.latency, &self.cost, &self.failures];
-        self.first.iter().chain(tabs.into_iter().flatten())
+        self.answers.iter().chain(&self.first).chain(tabs.into_iter().flatten())
     }
 }
 
 /// Returns the first chart: the first burst that is no part of a sweep, with one bar for each main system and client.
 pub fn first(view: &View<'_>) -> Option<Figure> {
-    let case = view.cases.iter().find(|key| key.case.kind == Kind::Burst && key.case.varies.is_empty())?;
+    let case = view
+        .cases
+        .iter()
+        .find(|key| key.case.kind == Kind::Burst && key.case.varies.is_empty() && key.case.question.is_none())?;
     let mut groups = view.systems(case);
     if groups.iter().any(|group| view.is_main(&group.key.system) && labels::rank(&group.key.system).0 > 0) {
         groups.retain(|group| view.is_main(&group.key.system) && group.key.client != Client::Java);
@@ -182,7 +190,7 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
         subtitle: format!("{about}\n{load}{length}. {rounds} {better} is better.").trim().to_owned()
             + &notes(&groups, measure),
         sections,
-        tick: measure.tick(),
+        tick: Some(measure.tick()),
         plot: None,
     })
 }
@@ -228,28 +236,41 @@ pub(super) fn series(view: &View<'_>, key: &RowKey, points: Vec<(f64, f64)>) -> 
     Series { name: format!("{} ({})", labels::column_name(key), parts.join(", ")), tone: view.row_tone(key), points }
 }
 
-/// Adds the timelines of the rows that record their longest gap.
+/// Replaces the bars with those that stand beside the traffic of each node.
+fn with_traffic(figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
+    let plot = hosts::panel(view, case).map(|panel| Plot::Traffic(vec![panel]));
+    let subtitle = format!("{}. {}\n{}", labels::load(&case.case, ""), marks(&view.systems(case)), hosts::LEGEND);
+    Figure { subtitle, sections: Vec::new(), plot, ..figure }
+}
+
 fn with_timeline(mut figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
+    figure.plot = timeline(view, case);
+    if figure.plot.is_some() {
+        figure.subtitle += "\nThe timelines show the median run, with peaks clipped and the longest gap placed where \
+            throughput was lowest.";
+    }
+    figure
+}
+
+/// Returns the timelines of the rows that record their longest gap.
+pub(super) fn timeline(view: &View<'_>, case: &RowKey) -> Option<Plot> {
     let strip = |group: &RowGroup<'_>| {
         let row = group.typical(Measure::of_case(case));
         let gap_s = row.gap_ms.filter(|_| row.is_valid())? / 1e3;
         let samples = view.results.throughput.get(&row.run_id)?;
         let ramp_s = row.ramp_s.unwrap_or(0.0);
         let points = rates(samples);
-        let gap = gap_start(&points, ramp_s, gap_s, row.records_per_s).map(|start_s| (start_s, gap_s));
+        let first_event_s = row.case.events().first().map_or(0.0, |event| event.at.as_secs_f64());
+        let gap =
+            gap_start(&points, ramp_s.max(first_event_s), gap_s, row.records_per_s).map(|start_s| (start_s, gap_s));
         Some(Strip { series: series(view, &group.key, points), rate: row.records_per_s, ramp_s, gap })
     };
     let strips: Vec<Strip> = view.systems(case).into_iter().filter_map(strip).collect();
     let raw = view::representative(ceilings(view, case).into_iter(), Measure::RecordsPerS);
     let disk = raw.and_then(|raw| raw.spread(|row| Some(row.records_per_s))).map(|rate| ("disk limit", rate.median));
     let limit = disk.or(case.case.rate_per_s.map(|rate| ("offered", rate as f64)));
-    if !strips.is_empty() {
-        figure.subtitle += "\nThe timelines show the median run, with peaks clipped and the longest gap placed where \
-            throughput was lowest.";
-        let limit = limit.map(|(name, rate)| (format!("{name}: {} records/s", thousands(rate)), rate));
-        figure.plot = Some(Plot::Timeline { strips, limit });
-    }
-    figure
+    let limit = limit.map(|(name, rate)| (format!("{name}: {} records/s", thousands(rate)), rate));
+    (!strips.is_empty()).then_some(Plot::Timeline { strips, limit })
 }
 
 /// Converts cumulative samples to the end of each interval in seconds and the records per second during it.

@@ -8,6 +8,7 @@ use super::line::Line;
 use super::scorecard::Scorecard;
 use super::sweep::Sweep;
 use super::view::View;
+use super::{design, hosts};
 use crate::results::csv::Twin;
 use crate::results::flags::Flag;
 use crate::results::labels::{self, count};
@@ -26,12 +27,14 @@ const STEAL_MENTIONED_PCT: f64 = 2.0;
 
 /// Returns the paragraphs of the summary: where the first column wins most, where it loses, the same for the embedded
 /// systems, the rates that the systems hold, and what is odd about the machine. For a system against itself, the number
-/// of verdicts replaces the wins and losses.
+/// of verdicts replaces the wins and losses, and so do the answers in a run that only has questions.
 pub fn sentences(view: &View<'_>, card: &Scorecard) -> Vec<String> {
-    let mut sentences = match view.twin {
+    let mut sentences: Vec<String> = design::answers(view).into_iter().map(|answer| answer.sentence).collect();
+    sentences.extend(match view.twin {
+        None if !sentences.is_empty() && view.cases.iter().all(|key| key.case.question.is_some()) => Vec::new(),
         Some(Twin::Control) => vec![false_verdicts(view, card)],
         _ => [comparison(card, WINS_NAMED), comparison(&Scorecard::of_embedded(view), 1)].concat(),
-    };
+    });
 
     let sweeps = Sweep::all(view);
     for sweep in sweeps.iter().filter(|sweep| sweep.is_featured) {
@@ -149,6 +152,7 @@ pub fn caveats(view: &View<'_>, card: &Scorecard) -> Vec<String> {
         (!keys.is_empty()).then(|| format!("{words}: {}.", places(&keys)))
     };
     let all = [
+        view.cases.iter().any(|key| key.case.has_hosts()).then(|| hosts::MODEL.to_owned()),
         caveat("Possibly still warming up, so it may do better", &|group| {
             gaining.contains(&&group.key) || group.mostly(|row| row.flags.has(Flag::NotWarm))
         }),
@@ -157,6 +161,12 @@ pub fn caveats(view: &View<'_>, card: &Scorecard) -> Vec<String> {
         }),
         caveat("The client was the bottleneck, so the broker may be faster", &|group| {
             group.mostly(|row| row.flags.has(Flag::ClientBound))
+        }),
+        caveat("The CPU may have been the limit, and not the disks or links", &|group| {
+            group.mostly(|row| row.flags.has(Flag::CpuBound))
+        }),
+        caveat("The run ended before the reassignment did", &|group| {
+            group.mostly(|row| row.flags.has(Flag::Reassigning))
         }),
         caveat("The run did not reach a steady state on the disk", &|group| {
             group.mostly(|row| {
@@ -199,7 +209,7 @@ fn distinct(items: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 /// Joins items as in `a, b and c`.
-fn list(items: &[String]) -> String {
+pub(super) fn list(items: &[String]) -> String {
     match items {
         [rest @ .., last] if !rest.is_empty() => format!("{} and {last}", rest.join(", ")),
         _ => items.concat(),

@@ -8,6 +8,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::line::Line;
 use super::scorecard::Scorecard;
+use super::text::Table;
 use super::view::View;
 use super::{figures, findings};
 use crate::chart::overview::Overview;
@@ -66,6 +67,9 @@ pub fn result(view: &View<'_>, card: &Scorecard, figures: &[&Figure]) -> Markup 
         }
         ul.caveats { @for caveat in findings::caveats(view, card) { li { (caveat) } "\n" } }
         @for one in figures { (figure(one)) }
+        @for Table { title, about, heads, rows } in super::tables(view) {
+            h3 { (title) } p.muted { (about) } (table(title, heads, &rows))
+        }
         (scorecard("Scorecard", &main))
         (folded(&others, &Scorecard::of_embedded(view)))
     }
@@ -133,7 +137,7 @@ pub fn figure(figure: &Figure) -> Markup {
                 (section.title)
                 @if let Some((name, found)) = &section.ratio { " " span { (name) " " (ratio(found)) } }
             }
-            @for one in &section.bars { "\n" (bar(one, figure.scale())) }
+            @for one in &section.bars { "\n" (bar(one, figure.scale(section))) }
         }
         @if let Some(plot) = &figure.plot {
             div.plot role="img" aria-label={ "Plot: " (figure.title) } { (chart::svg::plot(plot)) }

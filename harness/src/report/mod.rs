@@ -7,8 +7,10 @@
 
 mod baseline;
 pub mod compare;
+mod design;
 mod figures;
 mod findings;
+mod hosts;
 mod html;
 mod line;
 mod machines;
@@ -128,6 +130,7 @@ fn summary(view: &View<'_>) -> String {
         figures::overview(&card).map(|overview| image(&overview.title, chart::OVERVIEW)),
         Some(findings::caveats(view, &card).iter().map(|caveat| format!("- {caveat}\n")).collect()),
         Some(Figures::of(view).main().iter().map(|figure| image(&figure.title, &figure.stem()) + "\n\n").collect()),
+        Some(tables(view).map(|table| table.markdown()).collect()),
         Some(text::markdown(&card)),
         Some(text::markdown(&Scorecard::of_embedded(view))),
         card.ratio_name().map(|_| METHOD.to_owned()),
@@ -139,6 +142,11 @@ fn summary(view: &View<'_>) -> String {
     let paragraphs: Vec<&str> =
         paragraphs.iter().flatten().map(|text| text.trim()).filter(|text| !text.is_empty()).collect();
     paragraphs.join("\n\n") + "\n"
+}
+
+/// Returns the further tables that the run has rows for.
+fn tables(view: &View<'_>) -> impl Iterator<Item = text::Table> {
+    [hosts::checks(view), design::micro(view.results)].into_iter().filter(|table| !table.rows.is_empty())
 }
 
 /// Describes the machine and the run in one line.

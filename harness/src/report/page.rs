@@ -88,7 +88,16 @@ fn skipped(results: &Results) -> Markup {
 }
 
 fn raw(results: &Results) -> Markup {
-    let files = [csv::SUMMARY_FILE, csv::THROUGHPUT_FILE, csv::LATENCY_FILE, crate::results::survival::FILE, ENV_FILE];
+    let files = [
+        csv::SUMMARY_FILE,
+        csv::THROUGHPUT_FILE,
+        csv::LATENCY_FILE,
+        csv::NODES_FILE,
+        csv::EVENTS_FILE,
+        csv::MICRO_FILE,
+        crate::results::survival::FILE,
+        ENV_FILE,
+    ];
     let failure = |row: &SummaryRow| {
         let key = RowKey::of(row);
         let error = if row.error.is_empty() { "not verified" } else { &row.error };

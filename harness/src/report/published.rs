@@ -15,7 +15,6 @@ use serde_json::{Map, Value, json};
 use walrus_drivers::Client;
 
 use crate::report::{machines, provenance};
-use crate::results::case::Kind;
 use crate::results::csv::SummaryRow;
 use crate::results::flags::Flag;
 use crate::results::survival::{Event, SurvivalRow};
@@ -135,8 +134,7 @@ fn read(file: &Path) -> Result<Results, PublishError> {
     let rows = rows.collect::<Result<Vec<SummaryRow>, _>>().map_err(not_json)?;
     let survival: Vec<SurvivalRow> = serde_json::from_value(value["survival"].clone()).map_err(not_json)?;
     validate(file, &value["env"], &rows, &survival)?;
-    let (throughput, latency) = Default::default();
-    Ok(Results { survival, dir: file.to_owned(), rows, throughput, latency, env: value["env"].clone() })
+    Ok(Results { survival, dir: file.to_owned(), rows, env: value["env"].clone(), ..Results::default() })
 }
 
 /// Checks that the run is complete and verified.
@@ -175,13 +173,14 @@ fn lacks_control(crashes: &[SurvivalRow]) -> bool {
 }
 
 /// Returns a problem for each system and node count of which no run was verified after SIGKILL. One run is
-/// enough, because a warm broker stays up between rows. Failover rows are exempt, because every round kills a leader.
+/// enough, because a warm broker stays up between rows. A cluster that serves one run is exempt: its events are its
+/// faults.
 fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
     let mut killed = BTreeMap::new();
     let counted = rows.iter().filter(|row| {
         (row.is_valid() || row.is_disproved()) && row.ceiling.is_none() && !row.flags.has(Flag::External)
     });
-    for row in counted.filter(|row| row.case.kind != Kind::Failover) {
+    for row in counted.filter(|row| !row.case.has_own_cluster()) {
         // The rows of all Kafka clients can share a broker.
         let broker = (labels::system_name(&row.system), row.deployment, row.client == Client::Own);
         let entry = killed.entry((broker, row.case.nodes)).or_insert((row, false));

@@ -95,7 +95,7 @@ pub fn figure(view: &View<'_>) -> Option<Figure> {
             Each system has its own client: the text protocol for Walrus, and librdkafka for Kafka."
             .to_owned(),
         sections,
-        tick: seconds,
+        tick: Some(seconds),
         plot: None,
     })
 }

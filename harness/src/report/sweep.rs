@@ -120,7 +120,7 @@ impl<'v> Sweep<'v> {
             title: format!("{}{what} by {}", labels::name_without(case, &self.key), key_name(&self.key)),
             subtitle: subtitle.trim().to_owned(),
             sections: Vec::new(),
-            tick: measure.tick(),
+            tick: None,
             plot: Some(Plot::Curves(Curves { ticks, curves, format: measure.tick(), limit })),
         })
     }

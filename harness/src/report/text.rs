@@ -10,6 +10,27 @@ const LABEL_WIDTH_MIN: usize = 16;
 /// Block characters for the eighths of a column.
 const PARTS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
 
+/// A table that both the page and the summary show.
+pub struct Table {
+    pub title: &'static str,
+    pub about: &'static str,
+    /// A heading that starts with `#` marks a numeric column.
+    pub heads: &'static [&'static str],
+    pub rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    pub fn markdown(&self) -> String {
+        let heading = self.heads.iter().map(|head| head.trim_start_matches('#').to_owned()).collect();
+        format!(
+            "**{}.** {}\n\n{}\n",
+            self.title,
+            self.about,
+            markdown_table(&[vec![heading], self.rows.clone()].concat())
+        )
+    }
+}
+
 /// Formats the scorecard as Markdown.
 pub fn markdown(card: &Scorecard) -> String {
     let cell = |line: &Line, column: usize| {
@@ -52,7 +73,7 @@ pub fn bars(figure: &Figure) -> String {
         text.push_str(&format!("  {}\n", section.title));
         for one in &section.bars {
             let reading = &one.reading;
-            let bar = bar(reading.spread.median / figure.scale(), 30.0);
+            let bar = bar(reading.spread.median / figure.scale(section), 30.0);
             text.push_str(&format!("    {:<10} {bar} {}  {}\n", one.name, reading.text, reading.detail));
         }
     }

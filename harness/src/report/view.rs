@@ -96,14 +96,12 @@ impl<'a> View<'a> {
 
     /// Returns true if two rows of a case were driven by the same client with the same settings.
     pub fn is_like(&self, a: &RowKey, b: &RowKey) -> bool {
-        // `raft` chooses the node that a failover kills, and changes nothing in the client.
-        let settings = |key: &RowKey| key.variant.replace("raft-", "");
         match (a.client, b.client) {
             (Client::Embedded, Client::Embedded) if self.twin != Some(Twin::Control) => true,
             // A row is compared with its own twin, and not with the twin of a faster variant.
             (first, second) if self.twin.is_some() => first == second && a.variant == b.variant,
             (Client::Own, Client::Own) => a.system == b.system,
-            (first, second) => first == second && settings(a) == settings(b),
+            (first, second) => first == second && a.variant == b.variant,
         }
     }
 
@@ -198,15 +196,13 @@ pub fn notes(groups: &[&RowGroup<'_>], measure: Measure) -> Vec<&'static str> {
     of_kafka.chain(of_rocksdb).filter(|(applies, _)| *applies).map(|(_, note)| note).collect()
 }
 
-/// Returns the row that stands for a system in a comparison: its best, except that Walrus shows its slowest failover.
+/// Returns the row that stands for a system in a comparison: its best.
 pub fn representative<'g, 'a>(
     groups: impl Iterator<Item = &'g RowGroup<'a>>,
     measure: Measure,
 ) -> Option<&'g RowGroup<'a>> {
     let score = |group: &RowGroup<'_>| {
-        let key = &group.key;
-        let shows_worst = key.case.kind == Kind::Failover && labels::system_name(&key.system) == "Walrus";
-        let sign = if (measure.better() == Better::Higher) == shows_worst { -1.0 } else { 1.0 };
+        let sign = if measure.better() == Better::Higher { 1.0 } else { -1.0 };
         let spread = group.spread(|row| measure.of(row).filter(|_| row.is_valid()));
         spread.map_or(f64::MIN, |spread| sign * spread.median)
     };
@@ -226,6 +222,7 @@ pub fn measure_name(kind: Kind, measure: Measure) -> &'static str {
         Measure::RecordsPerCpuS => ": records per CPU second of the broker",
         Measure::AddedMemoryMb => ": added memory",
         Measure::SizeAfterMb => ": size afterwards",
+        Measure::StoredMb => ": volume stored",
         Measure::DrainPerS => ": drain rate",
         Measure::P99Us if kind.is_end_to_end() => ": p99 end to end",
         Measure::P99Us if kind == Kind::Transactions => ": p99 of a commit",

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use walrus_drivers::{Assignor, Codec, DEFAULT_SEGMENT_BYTES, Durability, KEY_BYTES, KeySkew, Queue, Usage};
 use walrus_worker::record::{Body, RecordBytes};
 
+use super::events::Events;
+pub use super::kind::Kind;
+
 /// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
 const DELETION_DELAY_BYTES: u64 = 8_000_000_000;
 /// The number of segments that the compacted records must fill.
@@ -17,70 +20,6 @@ const COMPACTED_SEGMENTS: u64 = 16;
 const MANY_PARTITIONS: u64 = 100;
 /// Beyond this share of zeros, a record's header and the framing decide how far a batch shrinks.
 pub const COMPRESSIBLE_PCT_MAX: u32 = 90;
-
-/// What a case measures and when it ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Kind {
-    /// Closed loop that writes a fixed volume below the kernel's throttling point.
-    Burst,
-    /// Closed loop at the speed of the disk, beside a quiet topic, and measured after a ramp.
-    Sustained,
-    /// Closed loop at the speed at which consumer groups keep up, measured after a ramp.
-    Saturation,
-    /// Closed loop over the profile's `timed_s`.
-    Timed,
-    /// Open loop over 30 s, in which the leader of the first topic is killed after 10 s.
-    Failover,
-    /// Open loop over the profile's `open_s`, with latency measured at consumers that follow the end of the log.
-    Tail,
-    /// Like `Tail` over `sustained_s`, while another topic is read from its start and from the device.
-    Backlog,
-    /// Reads the records back after evicting their files from the page cache.
-    ReadCold,
-    /// Reads the records back from the page cache.
-    ReadWarm,
-    /// Closed loop of transactions, over twice the profile's `timed_s`.
-    Transactions,
-    /// Compacts the records after they have been written.
-    Compaction,
-    /// Drains a backlog through a share group, for at most the profile's `timed_s`.
-    Queue,
-}
-
-impl Kind {
-    /// Returns true if the records are offered at a fixed rate.
-    pub fn has_rate(self) -> bool {
-        self == Kind::Failover || self.is_end_to_end()
-    }
-
-    /// Returns true if latency is measured at consumers, and not at the acknowledgement.
-    pub fn is_end_to_end(self) -> bool {
-        matches!(self, Kind::Tail | Kind::Backlog)
-    }
-
-    /// Returns whether a case of this kind must have `key` or must not. Returns `None` if it may.
-    pub fn needs(self, key: &str) -> Option<bool> {
-        match key {
-            "rate_per_s" => Some(self.has_rate()),
-            "transactional_ids" => Some(self == Kind::Transactions),
-            "workers" | "poll_records" => Some(self == Kind::Queue),
-            "backlog_records" => Some(matches!(self, Kind::Queue | Kind::Compaction)),
-            "round_s" if self.is_read() || matches!(self, Kind::Compaction | Kind::Failover) => Some(false),
-            _ => None,
-        }
-    }
-
-    /// Returns true for a closed loop that is measured once its retention is full.
-    pub fn has_ramp(self) -> bool {
-        matches!(self, Kind::Sustained | Kind::Saturation)
-    }
-
-    /// Returns true if only the reading of the records is measured.
-    pub fn is_read(self) -> bool {
-        matches!(self, Kind::ReadCold | Kind::ReadWarm)
-    }
-}
 
 /// The keys of the records. A key has [`KEY_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -101,6 +40,17 @@ pub enum Keys {
 pub enum Content {
     Random,
     Json,
+}
+
+/// A question about the design of Walrus, which the report answers from the cases that name it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Question {
+    Balance,
+    Cost,
+    Raft,
+    Leases,
+    IoUring,
 }
 
 /// A number with a fraction that can be part of a key.
@@ -144,6 +94,8 @@ pub struct Case {
     pub keys: Option<Keys>,
     /// The exponent of Zipf's law for the popularity of a number of keys.
     pub key_skew: Decimal,
+    /// Each partition passes its share of the skew to the next one after this many records of its topic.
+    pub skew_shift_records: Option<u64>,
 
     pub topics: u32,
     /// Partitions per topic.
@@ -193,6 +145,16 @@ pub struct Case {
 
     /// Number of server processes.
     pub nodes: u32,
+    /// Gives each node a disk of its own with this write speed.
+    pub disk_bytes_per_s: Option<u64>,
+    /// The size of each such disk.
+    pub disk_bytes: Option<u64>,
+    /// Gives each node a link of its own with this speed in each direction.
+    pub link_bytes_per_s: Option<u64>,
+    pub events: Option<Events>,
+    /// Whether the controller has no replica of the only partition.
+    #[serde(default)]
+    pub dedicated_controller: bool,
     /// Whether clients use TLS and log in.
     pub tls: bool,
     /// Whether the broker has tiered storage, and the backlog is read from its bucket.
@@ -209,8 +171,11 @@ pub struct Case {
     pub backlog_records: Option<u64>,
     /// Whether each producer writes to every partition once before the clock starts.
     pub prime_partitions: bool,
-    /// Seconds at the start of an open loop that are not measured, in addition to the profile's.
+    /// Seconds at the start of a `capacity` case that are not measured. An open loop adds them to the profile's.
     pub extra_warmup_s: u32,
+    /// Whether all records are then read over the nodes' own links, and that is timed.
+    #[serde(default)]
+    pub read_back: bool,
 
     /// The p99 up to which a system holds a rate of a sweep.
     pub p99_max_ms: u32,
@@ -218,6 +183,7 @@ pub struct Case {
     pub chart_cpu: bool,
     /// The same for peak memory.
     pub chart_memory: bool,
+    pub question: Option<Question>,
 }
 
 impl Default for Case {
@@ -235,6 +201,7 @@ impl Default for Case {
             compressible_pct: 0,
             keys: None,
             key_skew: Decimal(0.0),
+            skew_shift_records: None,
 
             topics: 1,
             partitions: 1,
@@ -266,6 +233,11 @@ impl Default for Case {
             poll_records: None,
 
             nodes: 1,
+            disk_bytes_per_s: None,
+            disk_bytes: None,
+            link_bytes_per_s: None,
+            events: None,
+            dedicated_controller: false,
             tls: false,
             tiered: false,
             slow_fsync: false,
@@ -275,10 +247,12 @@ impl Default for Case {
             backlog_records: None,
             prime_partitions: false,
             extra_warmup_s: 0,
+            read_back: false,
 
             p99_max_ms: 50,
             chart_cpu: false,
             chart_memory: false,
+            question: None,
         }
     }
 }
@@ -298,7 +272,9 @@ impl Case {
 
     pub fn key_skew(&self) -> Option<KeySkew> {
         let Some(Keys::Count(keys)) = self.keys else { return None };
-        Some(KeySkew { keys, exponent: self.key_skew.0 })
+        let sharing = u64::from(self.producers.div_ceil(self.topics));
+        let shift_records = self.skew_shift_records.map(|records| records.div_ceil(sharing));
+        Some(KeySkew { keys, exponent: self.key_skew.0, shift_records })
     }
 
     /// Returns true if every batch is certain to shrink. librdkafka sends one that would not without its codec.

@@ -3,8 +3,10 @@
 //!
 //! ```text
 //! results/<run>/summary.csv      one row per run             SummaryRow
-//!              throughput.csv    one row per 500 ms          ThroughputRow (failover: 100 ms)
+//!              throughput.csv    one row per 500 ms          ThroughputRow (at a fixed rate with events: 100 ms)
 //!              latency.csv       one row per percentile      LatencyRow
+//!              nodes.csv         one row per node and second NodeRow
+//!              events.csv        one row per event           EventRow (events.rs)
 //!              survival.csv      one row per crash           SurvivalRow (survival.rs)
 //!              env.json          the machine and versions    provenance.rs
 //! ```
@@ -116,7 +118,7 @@ pub struct SummaryRow {
 
     /// Bytes written to the file system per payload byte.
     pub disk_bytes_per_payload_byte: Option<f64>,
-    /// Peak size of the data directory under retention.
+    /// Peak size of the data directory under retention, or the peak use of all own disks together.
     pub peak_disk_mb: Option<f64>,
     /// Size of the topic before compaction.
     pub size_before_mb: Option<f64>,
@@ -127,6 +129,22 @@ pub struct SummaryRow {
     /// The broker's fsyncs that were delayed, and their mean delay.
     pub delayed_fsyncs: Option<u64>,
     pub fsync_delay_ms: Option<f64>,
+
+    /// Whether the processes that hold the data had an `io_uring` open, and the operations that they submitted to it.
+    pub io_uring: Option<bool>,
+    pub io_uring_operations: Option<u64>,
+
+    /// What the nodes' own disks wrote and their own links received in the measured time, by the kernel's counters.
+    pub disks_mb_per_s: Option<f64>,
+    pub links_mb_per_s: Option<f64>,
+    /// The highest use of one such disk or link, as a percentage of its speed.
+    pub busiest_device_pct: Option<f64>,
+    /// The percentage of the machine's CPU time that was not idle.
+    pub machine_cpu_pct: Option<f64>,
+    /// Bytes that the nodes sent per payload byte of `read_back`.
+    pub link_bytes_per_read_byte: Option<f64>,
+    /// Entries of the metadata's Raft log per 10^6 records, over the whole load.
+    pub raft_entries_per_million: Option<f64>,
 
     /// Seconds for which a server was warmed up before this run.
     pub warmup_s: f64,
@@ -143,6 +161,8 @@ pub struct SummaryRow {
 
     /// Records that were answered with an error.
     pub rejected_records: u64,
+    /// Acknowledged records that verification did not find. Empty if it did not run.
+    pub lost_records: Option<u64>,
     /// Records that the system stored more than once.
     pub duplicate_records: u64,
     /// Records that were stored after a later one of the same producer.
@@ -209,12 +229,39 @@ pub struct LatencyRow {
     pub latency_us: f64,
 }
 
+/// A row of `nodes.csv`: the kernel's counters of a node's own disk and link, since they were created.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRow {
+    pub run_id: String,
+    /// Milliseconds since the first send.
+    pub t_ms: u64,
+    pub node: u32,
+    pub disk_written_bytes: Option<u64>,
+    /// The space in use at this moment.
+    pub disk_used_bytes: Option<u64>,
+    pub link_sent_bytes: Option<u64>,
+    pub link_received_bytes: Option<u64>,
+}
+
+/// A row of `micro.csv`, which `make bench-micro` writes: the time of one step, with its 95% interval.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct MicroRow {
+    pub step: String,
+    pub median_ns: f64,
+    pub low_ns: f64,
+    pub high_ns: f64,
+}
+
 /// Name of the file with one row per run.
 pub const SUMMARY_FILE: &str = "summary.csv";
 /// Name of the file with one row per 500 ms.
 pub const THROUGHPUT_FILE: &str = "throughput.csv";
 /// Name of the file with one row per percentile.
 pub const LATENCY_FILE: &str = "latency.csv";
+/// Names of the files that only some runs have.
+pub const NODES_FILE: &str = "nodes.csv";
+pub const EVENTS_FILE: &str = "events.csv";
+pub const MICRO_FILE: &str = "micro.csv";
 
 /// Appends rows to `path`, with a header if the file is new, and fsyncs it.
 pub fn append<T: Serialize>(path: &Path, rows: &[T]) -> Result<(), CsvError> {
@@ -240,8 +287,9 @@ pub fn rewrite<T: Serialize>(path: &Path, rows: &[T]) -> Result<(), CsvError> {
 /// Rewrites the file with only the rows that `keep` accepts.
 pub fn retain<T: Serialize + DeserializeOwned>(path: &Path, keep: impl Fn(&T) -> bool) -> Result<(), CsvError> {
     let mut rows: Vec<T> = read(path)?;
+    let count = rows.len();
     rows.retain(keep);
-    rewrite(path, &rows)
+    if rows.len() == count { Ok(()) } else { rewrite(path, &rows) }
 }
 
 /// Reads all rows. A missing file has none.

@@ -21,6 +21,10 @@ pub enum Flag {
     /// Client and server ran on separate cores.
     Pinned,
     ClientBound,
+    /// The machine's CPU may have been the limit, instead of the nodes' own disks or links.
+    CpuBound,
+    /// The load ended before Kafka had moved its partitions to the added nodes.
+    Reassigning,
     /// A sustained run retained less than the kernel lets become dirty.
     FitsInCache,
     /// The time was up before the volume was written or the ramp was over.

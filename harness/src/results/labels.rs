@@ -109,7 +109,8 @@ pub(crate) fn variant_name(key: &RowKey) -> String {
         ("vanilla", _) => Some("default settings"),
         ("direct", _) => Some("to the leader"),
         ("all", _) => Some("all replicas"),
-        ("raft", _) => Some("Raft leader killed"),
+        ("rotating", _) => Some("rotate=always"),
+        ("pwrite", _) => Some("without io_uring"),
         ("session", _) => Some("1 s session"),
         (word, _) => Some(word),
     };

@@ -45,6 +45,8 @@ pub enum Measure {
     AddedMemoryMb,
     /// MB that a topic takes on the disk after compaction.
     SizeAfterMb,
+    /// MB that were acknowledged before the disks were full or the time was up.
+    StoredMb,
 }
 
 impl Measure {
@@ -52,6 +54,8 @@ impl Measure {
     pub fn of_case(key: &RowKey) -> Self {
         match key.case.kind {
             Kind::Failover => Self::GapMs,
+            Kind::Capacity => Self::UncompressedMbPerS,
+            Kind::Fill => Self::StoredMb,
             Kind::Transactions => Self::CommitsPerS,
             Kind::Compaction => Self::CompactedMbPerS,
             Kind::Burst if key.case.codec.is_some() || key.case.varied().any(|key| key == "codec") => {
@@ -66,6 +70,8 @@ impl Measure {
     pub fn all_of_case(key: &RowKey) -> impl Iterator<Item = Self> + use<> {
         let of_kind: &[Self] = match key.case.kind {
             Kind::Sustained => &[Self::GapMs, Self::QuietP99Us],
+            Kind::Capacity if key.case.read_back => &[Self::DrainPerS],
+            Kind::Capacity if key.case.has_producer_per_partition() => &[Self::GapMs],
             Kind::Backlog => &[Self::DrainPerS],
             Kind::Compaction => &[Self::CompactedMbPerCpuS, Self::AddedMemoryMb, Self::SizeAfterMb],
             Kind::Transactions => &[Self::P99Us],
@@ -80,6 +86,10 @@ impl Measure {
     /// Returns [`Measure::all_of_case`], followed by CPU time and memory if they are not among those.
     pub fn with_costs(key: &RowKey) -> Vec<Self> {
         let mut measures: Vec<Self> = Self::all_of_case(key).collect();
+        // Kafka's JVM is not warmed up for such a case, which would make its costs look higher than they are.
+        if key.case.kind.is_throttled() {
+            return measures;
+        }
         if !measures.iter().any(|measure| measure.is_cpu()) {
             measures.push(Self::cpu(key));
         }
@@ -123,6 +133,7 @@ impl Measure {
             Self::CompactedMbPerCpuS => row.mb_per_cpu_s,
             Self::AddedMemoryMb => row.added_rss_mb,
             Self::SizeAfterMb => row.size_after_mb,
+            Self::StoredMb => Some(row.payload_bytes_total as f64 / 1e6),
         }
     }
 
@@ -134,6 +145,7 @@ impl Measure {
             | Self::UncompressedMbPerS
             | Self::DrainPerS
             | Self::CommitsPerS
+            | Self::StoredMb
             | Self::CompactedMbPerS
             | Self::CompactedMbPerCpuS => Better::Higher,
             _ => Better::Lower,
@@ -149,7 +161,9 @@ impl Measure {
             Self::UncompressedMbPerS | Self::CompactedMbPerS | Self::CompactedMbPerCpuS | Self::CommitsPerS => {
                 thousands
             }
-            Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb => |mb| format!("{}B", human(mb * 1e6)),
+            Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb | Self::StoredMb => {
+                |mb| format!("{}B", human(mb * 1e6))
+            }
             Self::ServerCores => three_digits,
         }
     }
@@ -173,7 +187,9 @@ impl Measure {
             Self::RecordsPerCpuS => format!("{} per CPU s", thousands(value)),
             Self::ServerCores => format!("{} cores", three_digits(value)),
             Self::CpuPerMillion => format!("{} µs/record", thousands(value)),
-            Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb => format!("{} MB", thousands(value)),
+            Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb | Self::StoredMb => {
+                format!("{} MB", thousands(value))
+            }
             Self::CommitsPerS => format!("{} commits/s", thousands(value)),
             Self::UncompressedMbPerS | Self::CompactedMbPerS => format!("{} MB/s", thousands(value)),
             Self::CompactedMbPerCpuS => format!("{} MB per CPU s", thousands(value)),

@@ -9,9 +9,12 @@
 
 pub mod case;
 pub mod csv;
+pub mod events;
 #[cfg(test)]
 pub mod fixture;
 pub mod flags;
+mod hardware;
+mod kind;
 pub mod labels;
 pub mod measure;
 pub mod parameters;
@@ -21,11 +24,14 @@ pub mod units;
 pub mod verdict;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use serde::de::DeserializeOwned;
 use walrus_drivers::{Ceiling, Client, Deployment};
 
-use self::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
+use self::csv::{LatencyRow, MicroRow, NodeRow, SummaryRow, ThroughputRow, Twin};
+use self::events::{EventRow, Happened};
 use self::measure::Measure;
 use self::stats::Spread;
 use self::survival::SurvivalRow;
@@ -67,7 +73,7 @@ impl ReportError {
 }
 
 /// The contents of `results/<run>/`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Results {
     /// The directory that the results were loaded from.
     pub dir: PathBuf,
@@ -79,6 +85,11 @@ pub struct Results {
     pub throughput: HashMap<String, Vec<ThroughputRow>>,
     /// Percentiles of each run, by run id.
     pub latency: HashMap<String, Vec<LatencyRow>>,
+    /// The counters of the nodes' own disks and links, by run id.
+    pub nodes: HashMap<String, Vec<NodeRow>>,
+    /// What happened in the runs with events, by run id.
+    pub events: HashMap<String, Vec<EventRow>>,
+    pub micro: Vec<MicroRow>,
     /// `env.json`, or `null` if there is none.
     pub env: serde_json::Value,
 }
@@ -89,20 +100,15 @@ impl Results {
         if !has_rows(dir) {
             return Err(ReportError::NotResults(dir.to_owned()));
         }
-        let mut throughput: HashMap<String, Vec<ThroughputRow>> = HashMap::new();
-        for row in csv::read::<ThroughputRow>(&dir.join(csv::THROUGHPUT_FILE))? {
-            throughput.entry(row.run_id.clone()).or_default().push(row);
-        }
-        let mut latency: HashMap<String, Vec<LatencyRow>> = HashMap::new();
-        for row in csv::read::<LatencyRow>(&dir.join(csv::LATENCY_FILE))? {
-            latency.entry(row.run_id.clone()).or_default().push(row);
-        }
         Ok(Self {
             dir: dir.to_owned(),
             rows: csv::read_summary(dir)?,
             survival: csv::read(&dir.join(survival::FILE))?,
-            throughput,
-            latency,
+            throughput: by_run(&dir.join(csv::THROUGHPUT_FILE), |row: &ThroughputRow| &row.run_id)?,
+            latency: by_run(&dir.join(csv::LATENCY_FILE), |row: &LatencyRow| &row.run_id)?,
+            nodes: by_run(&dir.join(csv::NODES_FILE), |row: &NodeRow| &row.run_id)?,
+            events: by_run(&dir.join(csv::EVENTS_FILE), |row: &EventRow| &row.run_id)?,
+            micro: csv::read(&dir.join(csv::MICRO_FILE))?,
             env: read_env(&dir.join(ENV_FILE))?,
         })
     }
@@ -110,6 +116,23 @@ impl Results {
     /// Returns the rows that have an error or were not verified.
     pub fn failed(&self) -> impl Iterator<Item = &SummaryRow> {
         self.rows.iter().filter(|row| !row.is_valid())
+    }
+
+    /// Returns the seconds into a run at which something first happened.
+    pub fn time_of(&self, row: &SummaryRow, what: Happened) -> Option<f64> {
+        Some(self.events.get(&row.run_id)?.iter().find(|event| event.what == what)?.t_ms as f64 / 1e3)
+    }
+
+    /// Returns the records and the bytes per second between the samples that are nearest to the ends of `seconds`.
+    pub fn rates_between(&self, row: &SummaryRow, seconds: RangeInclusive<f64>) -> Option<(f64, f64)> {
+        let samples = self.throughput.get(&row.run_id)?;
+        let nearest = |at_s: &f64| samples.iter().min_by_key(|sample| sample.t_ms.abs_diff((at_s * 1e3) as u64));
+        let first = nearest(seconds.start())?;
+        let last = nearest(seconds.end()).filter(|last| last.t_ms > first.t_ms)?;
+
+        let per_s =
+            |before: u64, after: u64| after.saturating_sub(before) as f64 * 1e3 / (last.t_ms - first.t_ms) as f64;
+        Some((per_s(first.records_acked, last.records_acked), per_s(first.bytes_acked, last.bytes_acked)))
     }
 
     /// Groups the valid rows into measurements, in order of first appearance.
@@ -139,6 +162,14 @@ impl Results {
             })
             .collect()
     }
+}
+
+fn by_run<T: DeserializeOwned>(path: &Path, run_id: fn(&T) -> &String) -> Result<HashMap<String, Vec<T>>, ReportError> {
+    let mut runs: HashMap<String, Vec<T>> = HashMap::new();
+    for row in csv::read(path)? {
+        runs.entry(run_id(&row).clone()).or_default().push(row);
+    }
+    Ok(runs)
 }
 
 /// Returns true if `dir` contains any results.

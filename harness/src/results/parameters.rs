@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::case::Case;
 use super::labels::count;
-use super::units::{exact, exact_bytes};
+use super::units::{exact, exact_bytes, speed};
 
 /// A key with one of these prefixes is a setting of a client or a server. Its system knows which ones exist.
 const SETTING_PREFIXES: [&str; 5] = ["producer.", "consumer.", "kafka.", "walrus.", "rocksdb."];
@@ -101,6 +101,9 @@ fn with_unit(key: &str, text: &str) -> Result<Value, &'static str> {
     let text = text.trim();
     let seconds = || humantime::parse_duration(text).ok().map(|duration| duration.as_secs_f64());
     let number = match key.rsplit('_').next() {
+        _ if key.ends_with("_bytes_per_s") => {
+            return parse_speed(text).map(Value::from).ok_or("expected a speed, such as \"20 MB/s\" or \"1 Gbit/s\"");
+        }
         _ if key.ends_with("_per_s") => {
             parse_count(text.trim_end_matches("/s")).ok_or("expected records per second, such as 20000 or \"20k\"")?
         }
@@ -121,6 +124,11 @@ fn with_unit(key: &str, text: &str) -> Result<Value, &'static str> {
     Ok(if is_whole { json!(number.round() as u64) } else { json!(number) })
 }
 
+/// Parses `20 MB/s` or `1 Gbit/s` into bytes per second. A small `b` means bits, as is usual for links.
+pub(super) fn parse_speed(text: &str) -> Option<u64> {
+    Byte::parse_str(text.trim_end_matches("/s"), false).ok()?.as_u64_checked()
+}
+
 /// Parses `20000`, `20k` or `1.5 M`.
 fn parse_count(text: &str) -> Option<f64> {
     let scaled =
@@ -136,6 +144,7 @@ pub fn value_name(key: &str, value: &Value) -> String {
         (Value::String(text), _, Some("bytes")) if text.contains("..") => format!("{} B", text.replace("..", "–")),
         (Value::String(text), ..) => text.clone(),
         (_, Some(bytes), Some("bytes")) => exact_bytes(bytes),
+        (_, Some(rate), _) if key.ends_with("_bytes_per_s") => speed(rate),
         (_, Some(rate), _) if key.ends_with("_per_s") && rate % 1000 == 0 => format!("{} k/s", exact(rate / 1000)),
         (_, Some(rate), _) if key.ends_with("_per_s") => format!("{}/s", exact(rate)),
         (_, _, Some(unit @ ("ms" | "s"))) => format!("{} {unit}", value.to_string().trim_end_matches(".0")),
@@ -149,6 +158,7 @@ pub fn value_name(key: &str, value: &Value) -> String {
 pub fn key_name(key: &str) -> String {
     match key {
         "rate_per_s" => "offered rate".to_owned(),
+        _ if key.ends_with("_bytes_per_s") => key.replace("_bytes_per_s", " speed"),
         _ if key.contains('.') => key.to_owned(),
         _ => {
             let stem = ["_ms", "_s", "_pct"].iter().find_map(|unit| key.strip_suffix(unit)).unwrap_or(key);
@@ -165,8 +175,8 @@ pub fn describe(key: &str, value: &Value) -> String {
     match (key, value) {
         ("record_bytes", _) => format!("{name} records"),
         (_, Value::Number(_)) if COUNTS.contains(&key) => count(name.as_str(), key.trim_end_matches('s')),
-        ("codec" | "kind" | "durability", Value::String(_)) => name,
-        ("codec" | "keys", Value::Null) => format!("no {key}"),
+        ("codec" | "kind" | "durability" | "events", Value::String(_)) => name,
+        ("codec" | "keys" | "events", Value::Null) => format!("no {key}"),
         (_, Value::Null) => format!("default {}", key_name(key)),
         (_, Value::Bool(is_on)) => format!("{} {}", key_name(key), if *is_on { "on" } else { "off" }),
         _ => format!("{} {name}", key_name(key)),
@@ -185,6 +195,7 @@ mod tests {
             ("record_bytes", "100..1kB", json!("100..1000"), "100–1000 B records"),
             ("segment_bytes", "1GB", json!(1_000_000_000), "segment size 1,000,000,000 B"),
             ("rate_per_s", "1.1k/s", json!(1100), "offered rate 1,100/s"),
+            ("link_bytes_per_s", "1 Gbit/s", json!(125_000_000), "link speed 125 MB/s"),
             ("linger_ms", "1 s", json!(1000), "linger 1000 ms"),
             ("round_s", "5 min", json!(300.0), "round 300 s"),
             ("compressible_pct", "50%", json!(50), "compressible 50%"),

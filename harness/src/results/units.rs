@@ -46,6 +46,11 @@ pub fn exact_bytes(bytes: u64) -> String {
     format!("{} {unit}", exact(bytes >> shift))
 }
 
+/// Formats the speed of a device with all its digits: `20 MB/s`.
+pub fn speed(bytes_per_s: u64) -> String {
+    format!("{} MB/s", bytes_per_s as f64 / 1e6)
+}
+
 fn with_separators(mut text: String) -> String {
     let digits = text.find('.').unwrap_or(text.len());
     for place in (1..digits).rev().skip(2).step_by(3) {

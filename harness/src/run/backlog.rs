@@ -91,7 +91,7 @@ impl Drop for Backlog<'_> {
     }
 }
 
-fn drained(worker: &Worker) -> Result<Drained, RunError> {
+pub(super) fn drained(worker: &Worker) -> Result<Drained, RunError> {
     loop {
         if let Event::Drained(drained) = worker.receive(WORKER_TIMEOUT, "writing or reading the backlog")? {
             return Ok(*drained);

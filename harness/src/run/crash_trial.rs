@@ -99,8 +99,7 @@ impl Subject<'_> {
     fn start(&mut self, system: &dyn System) -> Result<(), RunError> {
         let setup = &mut self.spec.setup;
         for node in 1..=setup.nodes {
-            // The drivers give each node of a cluster such a directory.
-            let dir = if setup.nodes > 1 { setup.data_dir.join(format!("node{node}")) } else { setup.data_dir.clone() };
+            let dir = setup.node_dir(node);
             std::fs::create_dir_all(&dir)?;
             if self.trial.is_power_cut() {
                 self.machines.push(Machine::start(&dir, DISK)?);
@@ -118,7 +117,7 @@ impl Subject<'_> {
             Some(server) if self.trial.nodes_cut < self.trial.nodes => {
                 // The driver chooses the node, so its machine is known only after the kill.
                 let mut pids = server.pids().into_iter();
-                server.kill_leader_of(&self.spec.setup.topics[0])?;
+                server.kill_leader_of(&self.spec.setup.topics)?;
                 let alive = server.pids();
                 cut.retain(|_| pids.next().is_some_and(|pid| !alive.contains(&pid)));
                 cut_power(cut.iter().map(|machine| &**machine), DiskCache::Lost)?;

@@ -107,7 +107,7 @@ fn preparation_s(profile: &Profile) -> f64 {
 pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let case = &block.case;
     let load = plan.load(&block.case, row);
-    let longest_s = load.seconds.unwrap_or(0.0);
+    let longest_s = load.length_s();
     let warm_up = WarmUp { window_s: plan.profile.warmup_window_s, s_max: plan.profile.warmup_s_max };
     let model = CostModel::of(row, case.durability, jvm_start_s(plan, block, row)).on(case.replicas);
     let compressed = case.stored_record_bytes() / case.record_bytes().mean();
@@ -121,7 +121,7 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let backlog = plan.backlog_bytes(case) as f64;
     let load_s = ramp_bytes / full_speed + (bytes - ramp_bytes) / bytes_per_s + backlog / KEYED_BYTES_PER_S;
 
-    let drain_s = if case.kind == Kind::Queue { longest_s } else { 0.0 };
+    let drain_s = if case.kind == Kind::Queue || case.read_back { longest_s } else { 0.0 };
     let reads = match case.kind {
         _ if row.ceiling().is_some() => 0.0,
         Kind::ReadWarm => 1.0 + f64::from(WARM_PASSES) / 3.0,
@@ -135,22 +135,32 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let written_bytes = (bytes + backlog + offloaded) * compressed * model.amplification;
     let writeback_s = written_bytes.min(CACHE_BYTES) / DEVICE_BYTES_PER_S / 2.0;
 
-    let load_warm_up_s = if needs_warm_up(&row.system) { warm_up.likely_s() / f64::from(block.rounds) } else { 0.0 };
+    let warms_up = needs_warm_up(&row.system) && !case.kind.is_throttled();
+    let load_warm_up_s = if warms_up { warm_up.likely_s() / f64::from(block.rounds) } else { 0.0 };
     let read_into_cache = if case.kind == Kind::ReadCold { bytes } else { 0.0 };
     let warming_s = (page_cache_bytes(case, &load) as f64 + read_into_cache) / WARMED_BYTES_PER_S + load_warm_up_s;
 
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
+    let held_bytes = held_bytes.max(throttled_bytes_max(case, longest_s).unwrap_or(0.0));
     Estimate {
         seconds: model.start_s + case.all_partitions() as f64 * PARTITION_S + warming_s + load_s + read_s + writeback_s,
         written_bytes,
-        held_bytes: held_bytes.max(if needs_warm_up(&row.system) { warm_up.disk_bytes() } else { 0.0 }),
+        held_bytes: held_bytes.max(if warms_up { warm_up.disk_bytes() } else { 0.0 }),
     }
+}
+
+/// Returns the most that the nodes' own disks or links take in a closed loop of `seconds`.
+fn throttled_bytes_max(case: &Case, seconds: f64) -> Option<f64> {
+    let bytes_per_s = case.disk_bytes_per_s.or(case.link_bytes_per_s).filter(|_| case.kind.is_throttled())?;
+    let (disk_bytes, dirty_bytes) = case.disk_sizes().unwrap_or((u64::MAX, 0));
+    Some(f64::from(case.all_nodes()) * (bytes_per_s as f64 * seconds + dirty_bytes as f64).min(disk_bytes as f64))
 }
 
 /// Returns the payload bytes per second that a closed loop reaches.
 fn full_speed(case: &Case, model: &CostModel) -> f64 {
     let replicas = f64::from(case.replicas);
     match case.kind {
+        Kind::Capacity | Kind::Fill => case.write_limit().unwrap_or(f64::MAX).min(model.bytes_per_s),
         Kind::Sustained => DEVICE_BYTES_PER_S / replicas,
         Kind::Transactions => TRANSACTIONS_BYTES_PER_S,
         _ if case.is_one_in_flight() => BATCHES_PER_S * case.record_bytes().mean(),
@@ -170,16 +180,19 @@ fn payload_max(load: &Load) -> f64 {
 }
 
 /// Returns the JVM start-up time per run. The first row that uses a broker pays for its start and warm-up, once for all
-/// rounds, except in a failover.
+/// rounds, unless every run has its own cluster.
 fn jvm_start_s(plan: &Plan, block: &Block, row: &RowName) -> f64 {
+    if block.case.has_own_cluster() {
+        return JVM_START_S + if block.case.kind.is_throttled() { 0.0 } else { plan.profile.warmup_s_max };
+    }
+
     let mut uses = plan.blocks.iter().flat_map(|block| block.rows.iter().map(move |row| (block, row)));
     let broker = block.broker(row);
     let first = uses.find(|(other, other_row)| other.broker(other_row) == broker);
     if !first.is_some_and(|(first, first_row)| std::ptr::eq(first, block) && first_row == row) {
         return 2.0;
     }
-    let starts = if block.case.kind == Kind::Failover { 1.0 } else { 1.0 / f64::from(block.rounds) };
-    2.0 + (JVM_START_S + plan.profile.warmup_s_max) * starts
+    2.0 + (JVM_START_S + plan.profile.warmup_s_max) / f64::from(block.rounds)
 }
 
 impl CostModel {

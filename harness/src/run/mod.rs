@@ -12,6 +12,10 @@ mod ceilings;
 mod compaction;
 pub mod crash_trial;
 pub mod estimate;
+mod events;
+pub mod hosts;
+mod own_cluster;
+mod placement;
 pub mod preflight;
 pub mod progress;
 pub mod provenance;
@@ -20,6 +24,7 @@ mod row;
 pub mod session;
 mod setup;
 pub mod survival;
+mod traffic;
 pub mod tune;
 pub mod warm_servers;
 pub mod warm_up;
@@ -33,6 +38,7 @@ use std::time::Duration;
 use walrus_drivers::{Deployment, Durability, Guarantees, Server, Setup, System, Tools, registry, slow_fsync};
 
 use self::backlog::Backlog;
+use self::hosts::Hosts;
 use self::warm_servers::WarmServers;
 use self::watch::{WORKER_TIMEOUT, wait_ready};
 use crate::error::{RunError, check_stop};
@@ -41,7 +47,8 @@ use crate::host::proc::Device;
 use crate::plan::Block;
 use crate::plan::profile::RowName;
 use crate::results::case::{Case, Kind};
-use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow};
+use crate::results::csv::{LatencyRow, NodeRow, SummaryRow, ThroughputRow};
+use crate::results::events::EventRow;
 use crate::results::flags::{Flag, Flags};
 use crate::run::worker::Worker;
 use crate::{host, plan};
@@ -123,16 +130,18 @@ impl Task {
 }
 
 /// The CSV rows produced by a run.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Outcome {
     pub summary: SummaryRow,
     pub throughput: Vec<ThroughputRow>,
     pub latencies: Vec<LatencyRow>,
+    pub nodes: Vec<NodeRow>,
+    pub events: Vec<EventRow>,
 }
 
 /// Runs a task. A failure of the system is recorded in the outcome; only an interrupt returns `Err`.
 pub fn run(env: &Env, servers: &mut WarmServers, task: &Task) -> Result<Outcome, RunError> {
-    let mut outcome = Outcome { summary: row::blank_row(task), throughput: Vec::new(), latencies: Vec::new() };
+    let mut outcome = Outcome { summary: row::blank_row(task), ..Outcome::default() };
     let data_dir = env.bench_dir.join("run");
     let result = clean(&data_dir).and_then(|()| attempt(env, servers, task, &mut outcome));
     let cleaned = clean(&data_dir).and_then(|()| host::quiesce());
@@ -174,11 +183,14 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
     outcome.summary.client = system.client(&task.row.words());
     outcome.summary.ceiling = system.ceiling();
 
-    let setup = setup::setup(env, task)?;
+    // The hosts are declared before any server, so that they are dropped after it.
+    let mut setup = setup::setup(env, task)?;
+    let hosts = Hosts::create(&task.case, &setup.data_dir)?;
+    setup.hosts = hosts.describe();
+
     let guarantees = system.guarantees(&setup)?;
-    // A failover run has already killed a node, and verification reads from the remaining two.
-    let kill = task.kill && task.case.kind != Kind::Failover;
-    let mut run = Run { env, task, system: system.as_ref(), setup, guarantees, kill };
+    let kill = task.kill && !task.case.has_own_cluster();
+    let mut run = Run { env, task, system: system.as_ref(), hosts: &hosts, setup, guarantees, kill };
     if let Some(cluster) = env.tools.clusters.iter().find(|cluster| cluster.name == task.row.system) {
         run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
         return run.measure_remote(cluster, servers.warm_up.s_max, outcome);
@@ -189,9 +201,9 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
     if !system.needs_warmup() {
         let mut server = system.start(&run.setup)?;
         run.setup.endpoint = server.as_ref().map(|server| server.endpoint().to_owned());
-        run.measure(&mut server, outcome)?;
+        let measured = run.measure(&mut server, outcome);
         // A clean stop would fsync records that are about to be deleted, which takes longer than the round itself.
-        return server.map_or(Ok(()), |mut server| Ok(server.kill()?));
+        return measured.and(server.map_or(Ok(()), |mut server| Ok(server.kill()?)));
     }
 
     run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
@@ -214,6 +226,7 @@ struct Run<'a> {
     env: &'a Env,
     task: &'a Task,
     system: &'a dyn System,
+    hosts: &'a Hosts<'a>,
     setup: Setup,
     guarantees: Guarantees,
     kill: bool,
@@ -231,12 +244,21 @@ impl Run<'_> {
         }
     }
 
-    fn measure(&self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
+    fn measure(&mut self, server: &mut MaybeServer, outcome: &mut Outcome) -> Result<(), RunError> {
         if self.task.case.kind == Kind::Compaction {
             return self.measure_compaction(server, outcome);
         }
         let reads = self.task.case.kind.is_read();
-        let loaded = self.load(server, outcome, reads)?;
+        let loaded = match server {
+            Some(server) if self.task.case.has_own_cluster() => {
+                if self.task.case.dedicated_controller {
+                    events::spare_controller(self.system, server.as_cluster()?, &mut self.setup)?;
+                }
+                self.load_own_cluster(server.as_mut(), outcome)?
+            }
+            _ => self.load(server, outcome, reads)?,
+        };
+
         if self.system.ceiling().is_some() {
             return if reads {
                 Err(RunError::System("this system stores nothing that can be read".into()))
@@ -272,16 +294,10 @@ impl Run<'_> {
         self.warm_page_cache(plan::page_cache_bytes(case, load))?;
 
         let mut meter = self.go(&mut worker, server.as_deref())?;
-        let mut scrap = Outcome { summary: outcome.summary.clone(), throughput: Vec::new(), latencies: Vec::new() };
-        let mut kill_at_s = load.kill_at_s;
+        let mut scrap = Outcome { summary: outcome.summary.clone(), ..Outcome::default() };
         let mut held_bytes = 0;
         let mut on_sample = |t_ms: u64| {
             let t_s = t_ms as f64 / 1e3;
-            if kill_at_s.take_if(|at_s| t_s >= *at_s).is_some()
-                && let Some(server) = server.as_mut()
-            {
-                server.kill_leader_of(&self.setup.topics[0])?;
-            }
             if let Some(bytes_max) = case.disk_bytes_max() {
                 held_bytes = held_bytes.max(walrus_drivers::dir_bytes(&self.setup.data_dir));
                 self.check_disk_use(held_bytes, bytes_max)?;

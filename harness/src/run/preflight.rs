@@ -97,7 +97,7 @@ fn size(block: &Block, is_local: bool, memory_bytes: u64, descriptors_max: u64) 
     let streams = case.all_partitions() * u64::from(case.producers.div_ceil(case.topics) + case.groups);
     let remedy = "lower `topics`, `partitions`, `producers`, `groups`, `members` or `nodes`";
 
-    let heaps = if has_jvm { u64::from(case.nodes) * BROKER_BYTES } else { 0 };
+    let heaps = if has_jvm { u64::from(case.all_nodes()) * BROKER_BYTES } else { 0 };
     let needed = clients * CLIENT_BYTES + (replicas + streams) * PARTITION_BYTES + heaps;
     if needed > memory_bytes {
         let [needed, present] = [needed, memory_bytes].map(|bytes| bytes as f64 / 1e9);
@@ -135,7 +135,7 @@ fn unknown_settings(block: &Block, env: &Env) -> Vec<String> {
 fn memory(plan: &Plan) -> Option<Finding> {
     let available = meminfo::bytes("MemAvailable");
     let brokers = plan.blocks.iter().filter(|block| block.rows.iter().any(|row| needs_warm_up(&row.system)));
-    let more_brokers = brokers.map(|block| u64::from(block.case.nodes - 1)).max().unwrap_or(0);
+    let more_brokers = brokers.map(|block| u64::from(block.case.all_nodes() - 1)).max().unwrap_or(0);
     // A burst is in the client's prebuilt batches and in the page cache.
     let needed = MEMORY_BYTES_MIN + 2 * plan.burst_bytes + more_brokers * BROKER_BYTES;
     (available < needed).then(|| {

@@ -6,12 +6,12 @@ use walrus_drivers::{Ceiling, Durability, Guarantees};
 use super::{Outcome, Run, Task};
 use crate::host::meter::Reading;
 use crate::host::proc::Device;
-use crate::results::case::Kind;
+use crate::results::case::{Case, Kind};
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
 use crate::results::flags::Flag;
 use walrus_worker::histogram;
 use walrus_worker::protocol::{Drained, Load};
-use walrus_worker::ramp::WAIT_S_MAX;
+use walrus_worker::ramp::{Totals, WAIT_S_MAX};
 use walrus_worker::verify::Verification;
 
 /// A fixed-rate run saturates the machine if client and server together use more than this share of its cores.
@@ -27,7 +27,7 @@ impl Run<'_> {
         let task = self.task;
         let row = &mut outcome.summary;
         rates(row, drained);
-        if let Some(why) = measured_nothing(task.case.kind, drained).filter(|_| row.error.is_empty()) {
+        if let Some(why) = measured_nothing(&task.case, drained).filter(|_| row.error.is_empty()) {
             row.error = why;
         }
         // A short run may be over within its first interval.
@@ -83,15 +83,18 @@ impl Run<'_> {
 }
 
 /// Returns a reason if the figures of a run would not show what its case says.
-fn measured_nothing(kind: Kind, drained: &Drained) -> Option<String> {
+fn measured_nothing(case: &Case, drained: &Drained) -> Option<String> {
     let Drained { records, rejected, .. } = *drained;
-    // A failover causes errors on purpose, and a queue counts refused acknowledgements.
-    let may_reject = matches!(kind, Kind::Failover | Kind::Queue);
+    // An outage or a full disk causes errors on purpose, and a queue counts refused acknowledgements.
+    let may_reject = case.has_outage() || matches!(case.kind, Kind::Fill | Kind::Queue);
     if records == 0 {
         Some("no record was acknowledged".into())
+    } else if drained.ramp.zip(drained.cutoff).is_some_and(|(ramp, end)| ramp.records == end.records) {
+        Some("no record was acknowledged after the warm-up; raise round_s".into())
     } else if rejected > records / RECORDS_PER_REJECTED && !may_reject {
-        Some(format!("{rejected} records were rejected, and only {records} acknowledged"))
-    } else if kind.is_end_to_end() && drained.latency_us.is_empty() {
+        let remedy = if case.has_hosts() { "; raise disk_bytes, or lower window_bytes on slow devices" } else { "" };
+        Some(format!("{rejected} records were rejected, and only {records} acknowledged{remedy}"))
+    } else if case.kind.is_end_to_end() && drained.latency_us.is_empty() {
         Some("no record was sent after the warm-up; raise rate_per_s or round_s".into())
     } else {
         None
@@ -112,9 +115,14 @@ fn is_saturated(row: &SummaryRow, cores: u32) -> bool {
 /// Fills in the record counts and the throughput of the part after the ramp.
 fn rates(row: &mut SummaryRow, drained: &Drained) {
     let ramp = drained.ramp.unwrap_or_default();
-    row.duration_s = (drained.duration_s - ramp.seconds).max(0.0);
-    row.records_acked = drained.records - ramp.records;
-    row.payload_bytes_total = drained.bytes - ramp.bytes;
+    let end = drained.cutoff.unwrap_or(Totals {
+        seconds: drained.duration_s,
+        records: drained.records,
+        bytes: drained.bytes,
+    });
+    row.duration_s = (end.seconds - ramp.seconds).max(0.0);
+    row.records_acked = end.records - ramp.records;
+    row.payload_bytes_total = end.bytes - ramp.bytes;
     let seconds = row.duration_s.max(1e-9);
     row.records_per_s = row.records_acked as f64 / seconds;
     row.payload_mb_per_s = row.payload_bytes_total as f64 / seconds / 1e6;
@@ -133,8 +141,9 @@ fn latencies(row: &mut SummaryRow, drained: &Drained) {
 /// Fills in the columns that depend on the kind of case. The rates and the costs must already be set.
 fn fill_kind(row: &mut SummaryRow, reading: &Reading) {
     match row.case.kind {
-        Kind::Failover => {
-            // The killed node's counters are lost, so the totals before and after are not comparable.
+        _ if row.case.has_outage() || row.case.kind == Kind::Fill || row.case.all_nodes() > row.case.nodes => {
+            // The processes may have changed, so the totals before and after are not comparable.
+            row.io_uring_operations = None;
             row.cpu_s_per_million_server = None;
             row.disk_bytes_per_payload_byte = None;
             row.peak_rss_mb = None;
@@ -148,7 +157,7 @@ fn fill_kind(row: &mut SummaryRow, reading: &Reading) {
 
 /// Returns a flag if a timed run hit its volume limit, or a fixed volume or a ramp hit its time limit.
 fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<Flag> {
-    if let Some(ramp) = drained.ramp {
+    if let Some(ramp) = drained.ramp.filter(|_| kind.has_ramp()) {
         let extra_s = drained.duration_s - ramp.seconds - load.seconds.unwrap_or(0.0);
         return (ramp.seconds.max(extra_s) >= WAIT_S_MAX).then_some(Flag::TimeLimit);
     }
@@ -186,6 +195,7 @@ pub(super) fn record_verification(
     stored: &Verification,
     followed: &Verification,
 ) {
+    row.lost_records = Some(stored.missing);
     row.expired_records = stored.expired;
     row.duplicate_records = stored.duplicates;
     row.reordered_records = stored.reordered;
@@ -236,7 +246,6 @@ pub(super) fn blank_row(task: &Task) -> SummaryRow {
 mod tests {
     use super::*;
     use crate::results::fixture::plain_row;
-    use walrus_worker::ramp::Totals;
 
     fn sample(t_ms: u64, records_acked: u64) -> ThroughputRow {
         ThroughputRow { run_id: "r".into(), t_ms, records_acked, bytes_acked: 0, dirty_bytes: 0 }
@@ -255,10 +264,18 @@ mod tests {
     #[test]
     fn a_run_fails_if_many_records_were_rejected_or_none_was_timed() {
         let fails = |kind, rejected| {
-            measured_nothing(kind, &Drained { records: 1000, rejected, ..Drained::default() }).is_some()
+            measured_nothing(
+                &Case { kind, ..Case::default() },
+                &Drained { records: 1000, rejected, ..Drained::default() },
+            )
+            .is_some()
         };
-        assert_eq!([fails(Kind::Burst, 10), fails(Kind::Burst, 11), fails(Kind::Failover, 11)], [false, true, false]);
+        assert_eq!([fails(Kind::Burst, 10), fails(Kind::Burst, 11), fails(Kind::Fill, 11)], [false, true, false]);
         assert!(fails(Kind::Tail, 0));
+
+        let totals = Some(Totals { records: 10, ..Totals::default() });
+        let stalled = Drained { records: 20, ramp: totals, cutoff: totals, ..Drained::default() };
+        assert!(measured_nothing(&Case::default(), &stalled).is_some());
     }
 
     #[test]

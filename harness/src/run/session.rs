@@ -18,7 +18,8 @@ use crate::error::{RunError, check_stop};
 use crate::plan::order::Order;
 use crate::plan::profile::RowName;
 use crate::plan::{Block, Plan};
-use crate::results::csv::{CsvError, LatencyRow, SummaryRow, ThroughputRow};
+use crate::results::csv::{CsvError, LatencyRow, NodeRow, SummaryRow, ThroughputRow};
+use crate::results::events::EventRow;
 use crate::results::flags::Flag;
 use crate::results::{csv, labels};
 use crate::run;
@@ -254,6 +255,7 @@ impl<'a> Session<'a> {
         while may_warm_up
             && block.rounds > 1
             && !task.kill
+            && !task.case.has_own_cluster()
             && was_compiling(&outcome.summary)
             && Instant::now() < deadline
         {
@@ -283,9 +285,19 @@ impl<'a> Session<'a> {
         if !self.sampled.insert(run_id.clone()) {
             csv::retain(&self.out.join(csv::THROUGHPUT_FILE), |row: &ThroughputRow| row.run_id != *run_id)?;
             csv::retain(&self.out.join(csv::LATENCY_FILE), |row: &LatencyRow| row.run_id != *run_id)?;
+            csv::retain(&self.out.join(csv::NODES_FILE), |row: &NodeRow| row.run_id != *run_id)?;
+            csv::retain(&self.out.join(csv::EVENTS_FILE), |row: &EventRow| row.run_id != *run_id)?;
         }
+
         csv::append(&self.out.join(csv::THROUGHPUT_FILE), &outcome.throughput)?;
         csv::append(&self.out.join(csv::LATENCY_FILE), &outcome.latencies)?;
+        if !outcome.nodes.is_empty() {
+            csv::append(&self.out.join(csv::NODES_FILE), &outcome.nodes)?;
+        }
+        if !outcome.events.is_empty() {
+            csv::append(&self.out.join(csv::EVENTS_FILE), &outcome.events)?;
+        }
+
         self.rows.push(outcome.summary);
         Ok(csv::write_summary(&self.out, &self.rows)?)
     }
@@ -317,6 +329,7 @@ fn progress_line(label: &str, row: &SummaryRow) -> String {
     let status = if row.verified { "verified" } else { "not verifiable" };
     let rate = match row.commits_per_s {
         Some(rate) => format!("{rate:.0} transactions/s"),
+        None if row.case.kind.is_throttled() => format!("{:.1} MB/s", row.payload_mb_per_s),
         None => format!("{:.0} records/s", row.records_per_s),
     };
     format!("{label}: {rate} in {:.2} s{p99}, {status} {}", row.duration_s, row.flags)
@@ -351,7 +364,7 @@ mod tests {
             latency_us,
         };
         let summary = SummaryRow { run_id, ..plain_row("latency", "kafka", "tuned", 1.0) };
-        Outcome { summary, throughput: vec![sample], latencies: vec![latency] }
+        Outcome { summary, throughput: vec![sample], latencies: vec![latency], ..Outcome::default() }
     }
 
     #[test]

@@ -2,13 +2,14 @@
 
 use serde::Deserialize;
 use walrus_drivers::{Deployment, Setup, registry};
+use walrus_worker::assignment::Assignment;
 
-use super::{Env, Task};
+use super::{Env, Task, placement};
 use crate::error::RunError;
 use crate::plan::{MODEL, settings};
 use crate::results::case::{Case, Kind};
 
-/// Returns the setup for a task. For a shared server, the caller sets the endpoint and the topics afterwards.
+/// Returns the setup for a task. The caller sets the hosts and the endpoint, and for a shared server the topics.
 pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     let case = &task.case;
     let cluster = env.tools.clusters.iter().find(|cluster| cluster.name == task.row.system);
@@ -28,6 +29,10 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
 
     // The quiet topic is the last one, and has a producer of its own.
     let quiet = u32::from(task.load.quiet_per_s.is_some());
+    let balanced = || {
+        let weights = Assignment::new(case.producers, case.topics, case.partitions, case.key_skew()).weights();
+        placement::balanced(&weights, case.nodes, case.replicas, &[])
+    };
     Ok(Setup {
         data_dir: env.bench_dir.join("run"),
         topics: (0..case.topics + quiet).map(|topic| format!("bench-{topic}")).collect(),
@@ -40,6 +45,9 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         tools: env.tools.clone(),
         endpoint: cluster.map(|cluster| cluster.bootstrap.clone()),
         nodes: case.nodes,
+        spare_nodes: case.all_nodes() - case.nodes,
+        hosts: Vec::new(),
+        replica_sets: if case.has_own_cluster() { balanced() } else { Vec::new() },
         replicas: cluster.map_or(case.replicas, |cluster| cluster.replicas),
         partitions: case.partitions,
         has_keys: case.keys.is_some(),
@@ -103,7 +111,8 @@ fn system_settings(env: &Env, task: &Task, is_remote: bool) -> Result<toml::Tabl
 /// Returns the names of the subtables that apply to a case, besides those of the variant.
 fn subtables(case: &Case) -> impl Iterator<Item = String> {
     let subtables = [
-        ("cluster", case.nodes > 1),
+        ("cluster", case.all_nodes() > 1),
+        ("throttled", case.kind.is_throttled()),
         ("read", case.kind.is_read()),
         ("compaction", case.kind == Kind::Compaction),
         ("tiered", case.tiered),

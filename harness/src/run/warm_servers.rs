@@ -71,9 +71,9 @@ impl WarmServers {
     /// Resumes or starts the server for this task, warms it up for the task's load, and sets `data_dir` and `endpoint`
     /// in `setup`.
     pub fn take(&mut self, system: &dyn System, setup: &mut Setup, task: &Task) -> Result<Running, RunError> {
-        // A failover run needs a server of its own, which detects failures. So does a control: two JVMs compile the
-        // same code differently, and a shared one would hide that error.
-        let key = (task.case.kind != Kind::Failover).then(|| (system.server_key(setup), task.row.is_control));
+        // A control needs a server of its own: two JVMs compile the same code differently, and a shared one would hide
+        // that error.
+        let key = (!task.case.has_own_cluster()).then(|| (system.server_key(setup), task.row.is_control));
         let mut running = match self.suspended.iter().position(|running| running.key == key) {
             Some(index) => self.suspended.remove(index),
             None => self.start(system, setup, key)?,
@@ -82,6 +82,11 @@ impl WarmServers {
         let server = running.server.as_deref().ok_or_else(|| RunError::System("the system has no server".into()))?;
         setup.data_dir = running.data_dir.path().to_owned();
         setup.endpoint = Some(server.endpoint().to_owned());
+
+        // The speed of the code does not matter where a disk or a link is the limit.
+        if task.case.kind.is_throttled() {
+            return Ok(running);
+        }
 
         let started = Instant::now();
         let is_transactional = task.case.kind == Kind::Transactions;

@@ -63,6 +63,7 @@ pub struct Part {
 impl Part {
     fn new(system: &dyn System, mut setup: Setup, load: Load, name: &str) -> Part {
         setup.topics = (0..setup.topics.len().min(10)).map(|topic| format!("warm-{name}-{topic}")).collect();
+        setup.replica_sets.clear();
         let payload_bytes = load.rate_per_s.is_none().then(|| ROUND_BYTES / u64::from(setup.replicas));
         // With fewer topics than the row, some members would get no partition.
         let members = load.members.min(setup.topics.len() as u32 * setup.partitions);
@@ -72,7 +73,7 @@ impl Part {
             has_ramp: false,
             fills_retention: false,
             quiet_per_s: None,
-            kill_at_s: None,
+            pauses_after_s: None,
             ..load
         };
         Part { spec: spec(system, setup, Job::Load(load)), command: None, compacted_bytes: None }
@@ -149,7 +150,7 @@ impl WarmUp {
             return SMALL_QUEUES.map(part).into();
         }
 
-        let is_failover = load.kill_at_s.is_some();
+        let is_failover = load.pauses_after_s.is_some() && !load.tail;
         let topics = setup.nodes.max(2);
         let plain_setup = |word: &str| Setup {
             topics: vec![String::new(); topics as usize],

@@ -29,11 +29,21 @@ impl Assignment {
     /// Creates an assignment with `partitions` per topic. Without `skew`, they get equal shares.
     pub fn new(producers: u32, topics: u32, partitions: u32, skew: Option<KeySkew>) -> Assignment {
         let turns = skew.map_or_else(|| vec![1; partitions as usize], |skew| skewed_turns(partitions as usize, skew));
-        Assignment { producers, topics, cycle: Arc::new(Cycle::new(&turns)) }
+        let mut order = interleave(&turns);
+        if let Some(records) = skew.and_then(|skew| skew.shift_records) {
+            order = with_shifts(&order, turns.len(), records as usize);
+        }
+        Assignment { producers, topics, cycle: Arc::new(Cycle::new(&order, turns.len())) }
     }
 
     pub fn of(setup: &Setup) -> Assignment {
         Assignment::new(setup.producers, setup.topics.len() as u32, setup.partitions, setup.key_skew)
+    }
+
+    /// Returns the relative load of each partition in the long run, if all topics get the same.
+    pub fn weights(&self) -> Vec<u64> {
+        let of_topic: Vec<u64> = self.cycle.positions.iter().map(|turns| turns.len() as u64).collect();
+        of_topic.repeat(self.topics as usize)
     }
 
     /// Returns where `producer` writes.
@@ -136,16 +146,13 @@ struct Cycle {
 }
 
 impl Cycle {
-    /// Gives each partition its number of turns, at even distances, so that a hot one gets no long run of records.
-    fn new(turns_by_partition: &[u64]) -> Cycle {
-        let of_partition = |(partition, &count): (usize, &u64)| (0..count).map(move |rank| (partition, rank));
-        let mut turns: Vec<(usize, u64)> = turns_by_partition.iter().enumerate().flat_map(of_partition).collect();
-        let time = |&(partition, rank): &(usize, u64)| (rank as f64 + 0.5) / turns_by_partition[partition] as f64;
-        turns.sort_by(|a, b| time(a).total_cmp(&time(b)));
-
-        let mut positions = vec![Vec::new(); turns_by_partition.len()];
-        for (position, (partition, _)) in (0..).zip(&turns) {
-            positions[*partition].push(position);
+    /// Creates the cycle that visits the partitions in this order.
+    fn new(order: &[usize], partitions: usize) -> Cycle {
+        let mut turns = Vec::with_capacity(order.len());
+        let mut positions = vec![Vec::new(); partitions];
+        for (position, &partition) in (0..).zip(order) {
+            turns.push((partition, positions[partition].len() as u64));
+            positions[partition].push(position);
         }
         Cycle { turns, positions }
     }
@@ -157,6 +164,21 @@ impl Cycle {
     fn partitions(&self) -> usize {
         self.positions.len()
     }
+}
+
+/// Gives each partition its number of turns, at even distances, so that a hot one gets no long run of records.
+fn interleave(turns_by_partition: &[u64]) -> Vec<usize> {
+    let of_partition = |(partition, &count): (usize, &u64)| (0..count).map(move |rank| (partition, rank));
+    let mut turns: Vec<(usize, u64)> = turns_by_partition.iter().enumerate().flat_map(of_partition).collect();
+    let time = |&(partition, rank): &(usize, u64)| (rank as f64 + 0.5) / turns_by_partition[partition] as f64;
+    turns.sort_by(|a, b| time(a).total_cmp(&time(b)));
+    turns.into_iter().map(|(partition, _)| partition).collect()
+}
+
+/// Repeats `order` for so many `records`, then shifted by one partition, and so on until each has been the hottest.
+fn with_shifts(order: &[usize], partitions: usize, records: usize) -> Vec<usize> {
+    let shifted = |shift| order.iter().cycle().take(records).map(move |partition| (partition + shift) % partitions);
+    (0..partitions).flat_map(shifted).collect()
 }
 
 /// Hashes the keys to the partitions, and returns each partition's turns in a cycle. By Zipf's law, the key of rank r
@@ -179,7 +201,8 @@ mod tests {
 
     #[test]
     fn every_record_has_one_place_and_the_place_leads_back_to_it() {
-        let skews = [None, Some(KeySkew { keys: 1, exponent: 0.0 }), Some(KeySkew { keys: 50, exponent: 1.2 })];
+        let skew = |keys, exponent, shift_records| Some(KeySkew { keys, exponent, shift_records });
+        let skews = [None, skew(1, 0.0, None), skew(50, 1.2, None), skew(50, 1.2, Some(70))];
         for (producers, topics, partitions) in [(10, 10, 1), (3, 10, 1), (64, 10, 1), (2, 1, 16), (2, 5, 3)] {
             for skew in skews {
                 let assignment = Assignment::new(producers, topics, partitions, skew);
@@ -190,6 +213,15 @@ mod tests {
                 assert_eq!(writers, (0..producers).map(|producer| assignment.route(producer).slots()).sum::<usize>());
             }
         }
+    }
+
+    #[test]
+    fn a_shift_passes_the_load_to_the_next_partition() {
+        let assignment = Assignment::new(1, 1, 3, Some(KeySkew { keys: 1, exponent: 0.0, shift_records: Some(2) }));
+        let slot = |number| assignment.route(0).locate(number).0;
+        let shifts: Vec<usize> = (0..7).map(|number| (slot(number) + 3 - slot(0)) % 3).collect();
+        assert_eq!(shifts, [0, 0, 1, 1, 2, 2, 0]);
+        assert_eq!(assignment.weights(), [2, 2, 2]);
     }
 
     fn check_route(assignment: &Assignment, producer: u32) {
@@ -210,7 +242,7 @@ mod tests {
     #[test]
     fn the_hottest_partition_gets_at_least_the_share_of_the_hottest_key() {
         let hottest = |keys, exponent| {
-            let turns = skewed_turns(8, KeySkew { keys, exponent });
+            let turns = skewed_turns(8, KeySkew { keys, exponent, shift_records: None });
             turns.iter().copied().max().unwrap_or(0) as f64 / turns.iter().sum::<u64>() as f64
         };
         assert!(hottest(100_000, 0.0) < 0.135);

@@ -79,7 +79,7 @@ use self::survival::Trial;
 
 /// Time between two samples.
 pub const SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// Time between two samples in a failover run.
+/// Time between two samples in an open loop with events.
 const SAMPLE_OFTEN: Duration = Duration::from_millis(100);
 
 /// An error that ends a worker.

@@ -83,7 +83,8 @@ pub struct Load {
     pub primes_partitions: bool,
     /// Total records per second for an open loop, or `None` for a closed loop.
     pub rate_per_s: Option<f64>,
-    /// Initial seconds of an open loop whose latencies are discarded.
+    /// Initial seconds of an open loop whose latencies are discarded, or the length of a ramp that does not end by
+    /// itself.
     pub warmup_s: f64,
     /// Whether a consumer follows the end of each topic. In an open loop, latency is then measured at the consumers.
     pub tail: bool,
@@ -97,11 +98,18 @@ pub struct Load {
     pub fills_retention: bool,
     /// Makes the last producer send this many records per second beside a closed loop.
     pub quiet_per_s: Option<f64>,
-    /// Seconds until the harness kills a node. If set, the worker samples every 100 ms and reports the longest pause in
-    /// acknowledgements that ends after the kill.
-    pub kill_at_s: Option<f64>,
+    /// If set, the worker reports the longest pause in acknowledgements that ends after this many seconds, and after
+    /// any ramp. An open loop is then sampled every 100 ms.
+    pub pauses_after_s: Option<f64>,
     /// Path of the ack log, for a worker that will be killed.
     pub ack_log: Option<PathBuf>,
+}
+
+impl Load {
+    /// Returns the planned seconds, with a ramp of fixed length. It is 0 without a time limit.
+    pub fn length_s(&self) -> f64 {
+        self.seconds.unwrap_or(0.0) + if self.has_ramp { self.warmup_s } else { 0.0 }
+    }
 }
 
 /// A message from a worker, sent as one line of JSON.
@@ -110,7 +118,7 @@ pub struct Load {
 pub enum Event {
     /// Everything is open and prepared; waiting for `go`.
     Ready,
-    /// Cumulative progress, sent every 500 ms (100 ms in a failover run).
+    /// Cumulative progress, sent every 500 ms (100 ms in an open loop with events).
     Sample {
         /// Milliseconds since `go`.
         t_ms: u64,
@@ -172,7 +180,7 @@ pub struct Drained {
     /// Latency distribution of the acknowledged records (or of the commits), as pairs of percentile (0–100) and µs.
     #[serde(default)]
     pub latency_us: Vec<(f64, f64)>,
-    /// After `kill_at_s` or the ramp, the longest time that a producer's topic went without an acknowledgement.
+    /// After `pauses_after_s`, the longest time that a producer's topic went without an acknowledgement.
     #[serde(default)]
     pub longest_pause_ms: Option<f64>,
     /// How late the generator sent records in an open loop, in the format of `latency_us`.
@@ -181,6 +189,9 @@ pub struct Drained {
     /// The part of the duration, records and bytes that is not measured.
     #[serde(default)]
     pub ramp: Option<Totals>,
+    /// Where the measured part ends, if that is before the last acknowledgement.
+    #[serde(default)]
+    pub cutoff: Option<Totals>,
     /// 99th percentile of the quiet producer's latency in µs.
     #[serde(default)]
     pub quiet_p99_us: Option<f64>,

@@ -7,6 +7,9 @@
 //!
 //! Dirty pages stop growing when the kernel throttles the writer or the disk keeps up with it. Until then, part of the
 //! throughput is only the page cache filling up.
+//!
+//! The machine's dirty pages say nothing about nodes with their own disks or links, so there both parts have a fixed
+//! length. The wait for the last acknowledgements is then left out, because only the slowest node works during it.
 
 use std::collections::VecDeque;
 
@@ -50,22 +53,43 @@ pub(super) enum Step {
 /// Tracks the phases of one load.
 #[derive(Debug)]
 pub(super) struct Ramp {
+    /// The length of the ramp, if it is fixed.
+    fixed_s: Option<f64>,
     measured_s: f64,
     retention_bytes: u64,
     segment_bytes: u64,
     window: VecDeque<Observation>,
     /// The observation with which the measured part began.
     pub(super) end: Option<Observation>,
+    /// The end of a measured part of fixed length.
+    pub(super) cutoff: Option<Totals>,
 }
 
 impl Ramp {
-    pub(super) fn new(setup: &Setup, measured_s: f64) -> Ramp {
+    /// Creates a ramp of `ramp_s` seconds, or with 0, one that ends by itself.
+    pub(super) fn new(setup: &Setup, ramp_s: f64, measured_s: f64) -> Ramp {
+        let fixed_s = (ramp_s > 0.0).then_some(ramp_s);
         let retention_bytes = setup.retention_bytes.unwrap_or(0);
         let segment_bytes = setup.segment_bytes.unwrap_or(0);
-        Ramp { measured_s, retention_bytes, segment_bytes, window: VecDeque::new(), end: None }
+        Ramp { fixed_s, measured_s, retention_bytes, segment_bytes, window: VecDeque::new(), end: None, cutoff: None }
     }
 
     pub(super) fn observe(&mut self, now: Observation) -> Step {
+        match self.fixed_s {
+            None => self.observe_level(now),
+            Some(ramp_s) if self.end.is_none() && now.totals.seconds >= ramp_s => {
+                self.end = Some(now);
+                Step::Measure
+            }
+            Some(ramp_s) if now.totals.seconds >= ramp_s + self.measured_s => {
+                self.cutoff.get_or_insert(now.totals);
+                Step::Stop
+            }
+            Some(_) => Step::Continue,
+        }
+    }
+
+    fn observe_level(&mut self, now: Observation) -> Step {
         if let Some(end) = self.end {
             let extra_s = now.totals.seconds - end.totals.seconds - self.measured_s;
             let has_rolled = now.partition_bytes >= end.partition_bytes + ROLLOVERS * self.segment_bytes;
@@ -92,13 +116,24 @@ mod tests {
 
     /// Returns the seconds at which a 30 s measurement begins and ends, given the written and dirty bytes over time.
     fn phases(bytes: impl Fn(u64) -> u64, dirty: impl Fn(u64) -> u64) -> Vec<u64> {
-        let mut ramp =
-            Ramp { measured_s: 30.0, retention_bytes: 500, segment_bytes: 100, window: [].into(), end: None };
+        let setup = Setup { retention_bytes: Some(500), segment_bytes: Some(100), ..Setup::default() };
+        let mut ramp = Ramp::new(&setup, 0.0, 30.0);
         let steps = (1..).map(|second| {
             let totals = Totals { seconds: second as f64, records: 0, bytes: bytes(second) };
             (second, ramp.observe(Observation { totals, partition_bytes: totals.bytes, dirty_bytes: dirty(second) }))
         });
         steps.filter(|(_, step)| *step != Step::Continue).take(2).map(|(second, _)| second).collect()
+    }
+
+    #[test]
+    fn a_fixed_ramp_ignores_the_dirty_pages_and_what_is_acknowledged_after_the_end() {
+        let mut ramp = Ramp::new(&Setup::default(), 2.0, 3.0);
+        for second in 1..10 {
+            let totals = Totals { seconds: second as f64, records: second, bytes: second };
+            ramp.observe(Observation { totals, partition_bytes: 0, dirty_bytes: second });
+        }
+        assert_eq!(ramp.end.map(|end| end.totals.records), Some(2));
+        assert_eq!(ramp.cutoff.map(|cutoff| cutoff.records), Some(5));
     }
 
     #[test]

@@ -145,6 +145,8 @@ pub(super) fn measure(
         return Err(std::io::Error::other("expected `go`").into());
     }
 
+    // With a thread for each topic, none has to move on. It can then wait out a pause on a slow link.
+    let end_timeout = if threads as usize >= topics { IDLE_TIMEOUT } else { END_OF_TOPIC_TIMEOUT };
     let start = Instant::now();
     let mut duration = Duration::ZERO;
     with_samples(start, &progress, || {
@@ -154,7 +156,7 @@ pub(super) fn measure(
             for_each_topic(topics, threads, |topic| {
                 // The lock is uncontended, because each topic is read by one thread.
                 let mut consumer = consumers[topic].lock().unwrap_or_else(PoisonError::into_inner);
-                drain_topic(consumer.as_mut(), pass * records, pass_start, &progress, &last_ns)
+                drain_topic(consumer.as_mut(), pass * records, end_timeout, pass_start, &progress, &last_ns)
             })?;
             duration += Duration::from_nanos(last_ns.into_inner());
             Ok::<_, WorkerError>(())
@@ -175,6 +177,7 @@ pub(super) fn measure(
 fn drain_topic(
     consumer: &mut dyn Consumer,
     expected: u64,
+    end_timeout: Duration,
     start: Instant,
     progress: &Progress,
     last_ns: &AtomicU64,
@@ -190,7 +193,7 @@ fn drain_topic(
             progress.records.fetch_add(records as u64, Ordering::Relaxed);
             progress.bytes.fetch_add(bytes, Ordering::Relaxed);
             last_ns.fetch_max(start.elapsed().as_nanos() as u64, Ordering::Relaxed);
-        } else if last_record_at.elapsed() > if any { END_OF_TOPIC_TIMEOUT } else { IDLE_TIMEOUT } {
+        } else if last_record_at.elapsed() > if any { end_timeout } else { IDLE_TIMEOUT } {
             return Ok(());
         }
     }

@@ -244,7 +244,11 @@ fn reading_back_finds_faults_in_the_retained_records() {
 #[test]
 fn skewed_keys_load_the_partitions_unevenly_and_a_lost_record_is_still_found() {
     for (fault_at, missing) in [(usize::MAX, 0), (1, 1)] {
-        let setup = Setup { key_skew: Some(KeySkew { keys: 1000, exponent: 2.0 }), retention_bytes: None, ..setup() };
+        let setup = Setup {
+            key_skew: Some(KeySkew { keys: 1000, exponent: 2.0, shift_records: None }),
+            retention_bytes: None,
+            ..setup()
+        };
         let broker = broker(Fault::Lose, fault_at, usize::MAX);
         let load = Load { record_bytes: SIZES, payload_bytes: Some(1 << 20), groups: 1, members: 2, ..Load::default() };
         let drained = write::run(&setup, &broker, &load, || Ok(true)).unwrap();

@@ -153,7 +153,7 @@ impl<'a> Job<'a> {
 
         let ack_log = load.ack_log.as_deref().map(|path| AckLog::open(path, id)).transpose();
         let ack_log = ack_log.map_err(|source| DriverError::Io { what: "opening the ack log".into(), source })?;
-        let pauses_after = load.kill_at_s.or(load.has_ramp.then_some(0.0)).map(Duration::from_secs_f64);
+        let pauses_after = load.pauses_after_s.or(load.has_ramp.then_some(0.0)).map(Duration::from_secs_f64);
         let mut producer_loop =
             ProducerLoop::new(id, &self.assignment, &setup.partition_names(), load.record_bytes, load.body)
                 .with_ack_log(ack_log)
@@ -209,8 +209,10 @@ impl<'a> Job<'a> {
         }
         let _ = self.started.set(Some((start, limit)));
 
-        let mut ramp = load.seconds.filter(|_| load.has_ramp).map(|seconds| Ramp::new(self.setup, seconds));
-        let sample_every = if load.kill_at_s.is_some() { SAMPLE_OFTEN } else { SAMPLE_EVERY };
+        let mut ramp =
+            load.seconds.filter(|_| load.has_ramp).map(|seconds| Ramp::new(self.setup, load.warmup_s, seconds));
+        let has_short_pauses = load.pauses_after_s.is_some() && load.rate_per_s.is_some();
+        let sample_every = if has_short_pauses { SAMPLE_OFTEN } else { SAMPLE_EVERY };
         let mut results = Vec::new();
         let mut next_sample = start + sample_every;
         while results.len() < progress.len() {
@@ -226,7 +228,9 @@ impl<'a> Job<'a> {
                 Err(RecvTimeoutError::Disconnected) => return Err(WorkerError::Panic),
             }
         }
-        Ok(Drained { ramp: ramp.and_then(|ramp| Some(ramp.end?.totals)), ..self.merge(start, results) })
+
+        let cutoff = ramp.as_ref().and_then(|ramp| ramp.cutoff);
+        Ok(Drained { cutoff, ramp: ramp.and_then(|ramp| Some(ramp.end?.totals)), ..self.merge(start, results) })
     }
 
     /// Begins or ends the measured part if it is time to.

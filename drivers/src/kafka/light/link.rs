@@ -12,7 +12,7 @@ use super::wire::{Api, Failure, LENGTH_BYTES, Reader, check};
 use crate::DriverError;
 use crate::protocol::socket::Socket;
 
-const METADATA: Api = Api { key: ApiKey::Metadata, version: 4 };
+pub(super) const METADATA: Api = Api { key: ApiKey::Metadata, version: 4 };
 
 /// How long requests are retried without any success.
 const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
@@ -50,8 +50,7 @@ impl<'a> Link<'a> {
         let address = self.bootstrap.split(',').cycle().nth(self.lookups).unwrap_or_default();
         self.lookups += 1;
 
-        let topic = MetadataRequestTopic::default().with_name(Some(topic_name(self.topic)));
-        let request = MetadataRequest::default().with_topics(Some(vec![topic])).with_allow_auto_topic_creation(false);
+        let request = metadata_request(self.topic);
         leader_address(&request_once(&mut Socket::connect(address.trim())?, METADATA, &request)?)
     }
 
@@ -89,6 +88,12 @@ impl<'a> Link<'a> {
         self.retry_at = now + outage.min(BACKOFF_MAX);
         Ok(())
     }
+}
+
+/// Returns the request for one topic, which does not create it.
+pub(super) fn metadata_request(topic: &str) -> MetadataRequest {
+    let topic = MetadataRequestTopic::default().with_name(Some(topic_name(topic)));
+    MetadataRequest::default().with_topics(Some(vec![topic])).with_allow_auto_topic_creation(false)
 }
 
 /// Sends an untimed request and waits for the response, without retries.

@@ -16,12 +16,12 @@ use super::wire::{Api, check};
 use crate::DriverError;
 
 const FIND_COORDINATOR: Api = Api { key: ApiKey::FindCoordinator, version: 0 };
-const INCREMENTAL_ALTER_CONFIGS: Api = Api { key: ApiKey::IncrementalAlterConfigs, version: 0 };
+pub(super) const INCREMENTAL_ALTER_CONFIGS: Api = Api { key: ApiKey::IncrementalAlterConfigs, version: 0 };
 const SHARE_GROUP_HEARTBEAT: Api = Api { key: ApiKey::ShareGroupHeartbeat, version: 1 };
 
 /// The resource type of a group, and the operation that sets a value, in `IncrementalAlterConfigs`.
 const GROUP_RESOURCE: i8 = 32;
-const SET: i8 = 0;
+pub(super) const SET: i8 = 0;
 /// The epoch with which a member joins its group, or opens its share session.
 pub(super) const INITIAL_EPOCH: i32 = 0;
 /// The epoch with which a member leaves its group, or closes its share session.

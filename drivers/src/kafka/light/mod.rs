@@ -13,10 +13,12 @@
 //! wire.rs     primitive types and error codes       consumer.rs    `Fetch`
 //! untimed.rs  requests through `kafka-protocol`     share.rs       `ShareFetch` and `ShareAcknowledge`
 //! offsets.rs  `ListOffsets`                         membership.rs  joins and configures a share group
+//! admin.rs    watches and reassigns a Kafka cluster
 //! codecs.rs   checks the codec of batches that librdkafka wrote
 //! ```
 //! The messages are specified at <https://kafka.apache.org/protocol>.
 
+mod admin;
 mod codecs;
 mod consumer;
 mod link;
@@ -29,6 +31,7 @@ mod wire;
 
 use std::time::Duration;
 
+pub(super) use self::admin::Admin;
 pub(super) use self::codecs::count_compressed;
 pub(super) use self::consumer::LightConsumer;
 pub(super) use self::membership::configure_share_group;

@@ -8,6 +8,9 @@ pub enum Error {
     /// The process lacks the privileges to mount file systems.
     #[error("mounting requires root; run with sudo, or start the container with --privileged")]
     NotAllowed,
+    /// The kernel lacks a feature.
+    #[error("{0}")]
+    Unsupported(&'static str),
     /// A system tool is missing or exited with an error.
     #[error("`{command}` failed: {reason}")]
     Tool {
@@ -35,13 +38,13 @@ impl Error {
 
 /// Unwraps the result in a test that also runs without root.
 ///
-/// On [`Error::NotAllowed`] it prints a line that begins with `SKIPPED` and returns `None`. Any other error panics.
+/// Without root or kernel support, it prints a line that begins with `SKIPPED` and returns `None`. Other errors panic.
 pub fn or_skip<T>(made: Result<T, Error>) -> Option<T> {
     match made {
         Ok(made) => Some(made),
-        Err(Error::NotAllowed) => {
+        Err(error @ (Error::NotAllowed | Error::Unsupported(_))) => {
             // The test harness captures `eprintln!` and hides it when the test passes.
-            let _ = writeln!(io::stderr(), "SKIPPED: {}", Error::NotAllowed);
+            let _ = writeln!(io::stderr(), "SKIPPED: {error}");
             None
         }
         Err(error) => panic!("{error}"),

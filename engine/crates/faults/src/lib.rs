@@ -6,6 +6,7 @@
 //! | [`DiskStall`] | Blocks all writes to a disk |
 //! | [`FullDisk`] | Takes all free space on a machine's disk |
 //! | [`SmallDisk`] | A file system that can run out of space or inodes |
+//! | [`ThrottledDisk`], [`ThrottledLink`] | A disk and a network link for one node, each with a speed of its own |
 //!
 //! All mounts are made in a private mount namespace (see [`isolate_mounts`]), so none outlives the process, even if it
 //! is killed. This requires Linux and root. Tests that may run without root use [`or_skip`].
@@ -14,11 +15,15 @@
 mod error;
 mod file_system;
 mod full;
+mod loop_device;
 mod machine;
 mod mounts;
 mod small_disk;
 mod stall;
+mod throttled_disk;
+mod throttled_link;
 mod wall_clock;
+mod write_throttle;
 
 pub use error::{Error, or_skip};
 pub use file_system::FileSystem;
@@ -27,3 +32,5 @@ pub use machine::{DiskCache, DiskSize, Machine, cut_power};
 pub use mounts::isolate_mounts;
 pub use small_disk::SmallDisk;
 pub use stall::DiskStall;
+pub use throttled_disk::{ThrottledDisk, remove_abandoned_disks};
+pub use throttled_link::{ThrottledLink, isolate_network};

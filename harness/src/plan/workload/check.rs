@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use serde_json::{Map, Value};
 use walrus_drivers::{Assignor, Durability, KEY_BYTES};
 
+use super::check_cluster::{self, NODES_MAX, SPEED_MIN};
 use crate::results::case::{COMPRESSIBLE_PCT_MAX, Case, Content, Keys, Kind};
 use crate::results::units::exact;
 
@@ -20,14 +21,18 @@ const PARTITIONS_MAX: u64 = 1_000_000;
 const ACKS: [&str; 2] = ["producer.acks", "producer.request.required.acks"];
 
 /// The ranges of the numbers whose type allows more.
-const RANGES: [(&str, RangeInclusive<u64>); 22] = [
+const RANGES: [(&str, RangeInclusive<u64>); 26] = [
     ("topics", 1..=PARTITIONS_MAX),
     ("partitions", 1..=PARTITIONS_MAX),
     // A delivery report has 16 bits for the producer.
     ("producers", 1..=65_000),
     ("groups", 0..=10_000),
     ("members", 1..=10_000),
-    ("nodes", 1..=100),
+    ("nodes", 1..=NODES_MAX as u64),
+    ("disk_bytes_per_s", SPEED_MIN..=10_000_000_000),
+    ("link_bytes_per_s", SPEED_MIN..=10_000_000_000),
+    ("disk_bytes", 100_000_000..=1_000_000_000_000),
+    ("skew_shift_records", 1000..=10_000_000),
     ("replicas", 1..=100),
     ("keys", 1..=10_000_000),
     ("key_skew", 0..=10),
@@ -117,8 +122,12 @@ pub(super) fn check(case: &Case) -> Result<(), String> {
     needs_of_kind(case, &parameters)?;
     settings(case)?;
 
-    let mut problems = of_records(case).into_iter().chain(of_topics(case)).chain(of_clients(case)).chain(of_kind(case));
-    problems.find(|(applies, _)| *applies).map_or(Ok(()), |(_, why)| Err(why.to_owned()))
+    let mut problems =
+        [of_records, of_topics, of_clients, of_kind, check_cluster::of_hosts].into_iter().flat_map(|of| of(case));
+    match problems.find(|(applies, _)| *applies) {
+        Some((_, why)) => Err(why.to_owned()),
+        None => check_cluster::events(case),
+    }
 }
 
 fn numbers(case: &Case, parameters: &Map<String, Value>) -> Result<(), String> {
@@ -153,7 +162,7 @@ fn needs_of_kind(case: &Case, parameters: &Map<String, Value>) -> Result<(), Str
 }
 
 fn settings(case: &Case) -> Result<(), String> {
-    let has_consumers = case.consumers() > 0 || case.kind.is_read();
+    let has_consumers = case.consumers() > 0 || case.kind.is_read() || case.read_back;
     for (key, value) in case.settings() {
         if let Some((_, parameter)) = REPLACED.iter().find(|(setting, _)| *setting == key.replace('-', "_")) {
             return Err(format!("`{key}` has a parameter of its own; use {parameter}"));
@@ -178,7 +187,7 @@ fn settings(case: &Case) -> Result<(), String> {
     Ok(())
 }
 
-type Problems = Vec<(bool, &'static str)>;
+pub(super) type Problems = Vec<(bool, &'static str)>;
 
 fn of_records(case: &Case) -> Problems {
     let has_sizes = KEY_BYTES <= case.record_bytes_min && case.record_bytes_min <= case.record_bytes_max;
@@ -268,9 +277,9 @@ fn of_clients(case: &Case) -> Problems {
 fn of_kind(case: &Case) -> Problems {
     let kind = case.kind;
     let is_single = [case.producers, case.topics, case.partitions] == [1; 3];
-    let has_followers =
-        !kind.is_read() && !matches!(kind, Kind::Failover | Kind::Transactions | Kind::Compaction | Kind::Queue);
-    let can_lose_records = !kind.is_read() && !matches!(kind, Kind::Compaction | Kind::Queue);
+    let has_followers = !kind.is_read()
+        && !matches!(kind, Kind::Failover | Kind::Fill | Kind::Transactions | Kind::Compaction | Kind::Queue);
+    let can_lose_records = !kind.is_read() && !matches!(kind, Kind::Fill | Kind::Compaction | Kind::Queue);
     vec![
         (case.groups > 0 && !has_followers, "this `kind` has no consumer groups; remove `groups`"),
         (
@@ -296,10 +305,6 @@ fn of_kind(case: &Case) -> Problems {
             "this `kind` needs as many `producers` as `topics`; the kind \"saturation\" does not",
         ),
         (
-            kind == Kind::Failover && case.replicas < 3,
-            "this `kind` kills a node, so `nodes` and `replicas` must be at least 3",
-        ),
-        (
             case.tiered && (kind != Kind::Backlog || case.nodes > 1),
             "`tiered` needs the `kind` \"backlog\" and `nodes` = 1",
         ),
@@ -308,7 +313,10 @@ fn of_kind(case: &Case) -> Problems {
             case.volume_pct != 100 && kind != Kind::Burst && !kind.is_read(),
             "`volume_pct` needs a burst or a read as `kind`",
         ),
-        (case.extra_warmup_s > 0 && !kind.has_rate(), "`extra_warmup_s` needs `rate_per_s`"),
+        (
+            case.extra_warmup_s > 0 && !kind.has_rate() && kind != Kind::Capacity,
+            "`extra_warmup_s` needs `rate_per_s` or the `kind` \"capacity\"",
+        ),
         (case.p99_max_ms != Case::default().p99_max_ms && !kind.is_end_to_end(), "`p99_max_ms` needs `rate_per_s`"),
     ]
 }

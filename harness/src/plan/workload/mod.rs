@@ -9,6 +9,7 @@
 //! **Invariant:** every entry keeps the place where it was written, so that an error can name it.
 
 mod check;
+mod check_cluster;
 mod entries;
 mod open_messaging;
 
@@ -194,6 +195,8 @@ fn expand(place: &str, entries: &[&Entry], selected: impl Fn(&Case) -> bool) -> 
     for mut case in cases {
         if stated("kind").is_none() && case.rate_per_s.is_some() {
             case.kind = Kind::Tail;
+        } else if stated("kind").is_none() && case.has_hosts() {
+            case.kind = Kind::Capacity;
         }
         if selected(&case) {
             check::check(&case).map_err(|why| places.locate(&why))?;

@@ -96,6 +96,35 @@ fn a_mistake_is_refused_with_its_line_and_a_remedy() {
     }
 }
 
+#[test]
+fn events_and_hardware_that_cannot_work_are_refused() {
+    for (line, problem) in [
+        ("events = '1 s: reboot leader'", "The actions are"),
+        ("events = '1 s: kill node 4'", "no such node"),
+        ("events = '1 s: kill node 1; 2 s: freeze node 2; 3 s: resume'", "another node is down"),
+        ("events = '1 s: freeze leader'", "add a resume"),
+        ("events = '1 s: resume'", "no node is frozen"),
+        ("events = '10 s: kill leader'", "a second after the last one"),
+        ("events = '1 s: slow disk 1 to 1 MB/s'", "needs `disk_bytes_per_s`"),
+        ("kind = 'failover'", "needs `events`"),
+        ("disk_bytes = '1 GB'", "needs `disk_bytes_per_s`"),
+        ("disk_bytes_per_s = 20", "at least 100,000"),
+        ("read_back = true", "`link_bytes_per_s`"),
+        ("dedicated_controller = true", "more `nodes` than `replicas`"),
+    ] {
+        let text = format!("{line}\nnodes = 3\nreplicas = 3\nrate_per_s = 10\nround_s = 10");
+        let error = load_as("mine.toml", &text, &[]).unwrap_err();
+        assert!(error.starts_with("mine.toml:1") && error.contains(problem), "{error}");
+    }
+}
+
+#[test]
+fn the_example_of_the_guide_to_clusters_measures_their_capacity() {
+    let guide = include_str!("../../../../docs/benchmark-clusters.md");
+    let example = guide.split("```").find_map(|block| block.strip_prefix("toml")).unwrap();
+    assert_eq!(cases(example, &[])[0].kind, Kind::Capacity);
+}
+
 const ALL_KEYS: &str = "\
 name: Two topics # A comment.
 topics: 2

@@ -1,6 +1,7 @@
 //! Tests the scorecard, the charts and the page on synthetic results and on the reference run.
 
 mod answers;
+mod design;
 mod optional;
 mod sweeps;
 
@@ -150,12 +151,11 @@ fn a_fixed_rate_line_uses_the_highest_rate_that_both_systems_sustain() {
 }
 
 #[test]
-fn failover_compares_the_slowest_walrus_with_the_fastest_kafka_under_the_same_client() {
+fn failover_compares_the_brokers_under_the_same_client() {
     let mut f = Fixture::default();
     for (system, variant, ms) in [
         ("walrus", "put-tuned", 1800),
-        ("walrus-kafka", "tuned-session", 1000),
-        ("walrus-kafka", "raft-tuned-session", 1500),
+        ("walrus-kafka", "tuned-session", 1500),
         ("kafka", "tuned", 9000),
         ("kafka", "tuned-session", 2000),
     ] {

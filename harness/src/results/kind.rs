@@ -1,0 +1,78 @@
+//! The kinds of case.
+
+use serde::{Deserialize, Serialize};
+
+/// What a case measures and when it ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// Closed loop that writes a fixed volume below the kernel's throttling point.
+    Burst,
+    /// Closed loop at the speed of the disk, beside a quiet topic, and measured after a ramp.
+    Sustained,
+    /// Closed loop at the speed at which consumer groups keep up, measured after a ramp.
+    Saturation,
+    /// Closed loop over the profile's `timed_s`.
+    Timed,
+    /// Closed loop at the speed of the nodes' own disks or links, measured after a ramp of `extra_warmup_s`.
+    Capacity,
+    /// The same without a ramp, on disks that may fill up. The result is the volume that was stored.
+    Fill,
+    /// Open loop in which events kill or freeze a node, with latency measured at the acknowledgement.
+    Failover,
+    /// Open loop over the profile's `open_s`, with latency measured at consumers that follow the end of the log.
+    Tail,
+    /// Like `Tail` over `sustained_s`, while another topic is read from its start and from the device.
+    Backlog,
+    /// Reads the records back after evicting their files from the page cache.
+    ReadCold,
+    /// Reads the records back from the page cache.
+    ReadWarm,
+    /// Closed loop of transactions, over twice the profile's `timed_s`.
+    Transactions,
+    /// Compacts the records after they have been written.
+    Compaction,
+    /// Drains a backlog through a share group, for at most the profile's `timed_s`.
+    Queue,
+}
+
+impl Kind {
+    /// Returns true if the records are offered at a fixed rate.
+    pub fn has_rate(self) -> bool {
+        self == Kind::Failover || self.is_end_to_end()
+    }
+
+    /// Returns true if latency is measured at consumers, and not at the acknowledgement.
+    pub fn is_end_to_end(self) -> bool {
+        matches!(self, Kind::Tail | Kind::Backlog)
+    }
+
+    /// Returns whether a case of this kind must have `key` or must not. Returns `None` if it may.
+    pub fn needs(self, key: &str) -> Option<bool> {
+        match key {
+            "rate_per_s" => Some(self.has_rate()),
+            "transactional_ids" => Some(self == Kind::Transactions),
+            "workers" | "poll_records" => Some(self == Kind::Queue),
+            "backlog_records" => Some(matches!(self, Kind::Queue | Kind::Compaction)),
+            "round_s" if self.is_read() || self == Kind::Compaction => Some(false),
+            "round_s" if self.is_throttled() => Some(true),
+            "disk_bytes" if self == Kind::Fill => Some(true),
+            _ => None,
+        }
+    }
+
+    /// Returns true for a closed loop that is measured once its retention is full.
+    pub fn has_ramp(self) -> bool {
+        matches!(self, Kind::Sustained | Kind::Saturation)
+    }
+
+    /// Returns true for a closed loop that the nodes' own disks or links limit.
+    pub fn is_throttled(self) -> bool {
+        matches!(self, Kind::Capacity | Kind::Fill)
+    }
+
+    /// Returns true if only the reading of the records is measured.
+    pub fn is_read(self) -> bool {
+        matches!(self, Kind::ReadCold | Kind::ReadWarm)
+    }
+}

@@ -1,0 +1,151 @@
+//! The disks and links that a case gives its nodes.
+//!
+//! They are throttled only from the first send to the end of the measurement. Starting, warming up and verifying run
+//! at the speed of the machine.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use walrus_drivers::Host;
+use walrus_faults::{ThrottledDisk, ThrottledLink};
+
+use crate::error::{RunError, check_stop};
+use crate::host::Throttle;
+use crate::host::mount::free_bytes;
+use crate::results::case::Case;
+use crate::results::csv::NodeRow;
+
+/// The links are idle in a second in which they carry less than this for each node.
+const IDLE_BYTES: u64 = 100_000;
+const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// The hardware of all nodes, which is removed on drop. The servers must have exited by then.
+#[derive(Debug)]
+pub struct Hosts<'a> {
+    case: &'a Case,
+    /// Each list is empty, or has one item for each node.
+    disks: Vec<ThrottledDisk>,
+    links: Vec<ThrottledLink>,
+    dirty_bytes: Option<u64>,
+    /// The free space of a disk before the servers started.
+    empty_bytes: u64,
+}
+
+impl<'a> Hosts<'a> {
+    /// Fails if this machine cannot give a node the case's hardware. Otherwise moves the calling thread into the
+    /// namespaces that the hardware needs.
+    ///
+    /// The main thread must call this before it starts any server. All servers are forked by one thread, which keeps
+    /// the namespaces that the main thread had when it started the first.
+    pub fn prepare(case: &Case, dir: &Path) -> Result<(), walrus_faults::Error> {
+        let attempt = || {
+            if let Some(bytes_per_s) = case.disk_bytes_per_s {
+                ThrottledDisk::mount(dir, 16 << 20, 1 << 20)?.set_speed(bytes_per_s)?;
+            }
+            case.link_bytes_per_s.map_or(Ok(()), |bytes_per_s| ThrottledLink::connect(1)?.set_speed(bytes_per_s))
+        };
+        // A failure halfway could leave the thread without loopback, so another thread tries first.
+        std::thread::scope(|scope| scope.spawn(attempt).join()).expect("the attempt does not panic")?;
+
+        walrus_faults::isolate_mounts()?;
+        case.link_bytes_per_s.map_or(Ok(()), |_| walrus_faults::isolate_network())
+    }
+
+    /// Creates the case's hardware, if it has any. The disks are mounted in `dir`.
+    pub(super) fn create(case: &'a Case, dir: &Path) -> Result<Hosts<'a>, RunError> {
+        let mut hosts = Hosts { case, disks: Vec::new(), links: Vec::new(), dirty_bytes: None, empty_bytes: 0 };
+        let nodes = 1..=case.all_nodes();
+
+        if let Some((bytes, dirty_bytes)) = case.disk_sizes() {
+            // Beyond the machine's own limit, one node's dirty pages would slow the others.
+            let share_bytes = Throttle::read().point_bytes / u64::from(case.all_nodes());
+            let dirty_bytes = *hosts.dirty_bytes.insert(dirty_bytes.min(share_bytes));
+            for node in nodes.clone() {
+                let at = dir.join(format!("disk{node}"));
+                std::fs::create_dir(&at)?;
+                hosts.disks.push(ThrottledDisk::mount(&at, bytes, dirty_bytes)?);
+                hosts.empty_bytes = free_bytes(&at).unwrap_or(0);
+            }
+        }
+
+        if case.link_bytes_per_s.is_some() {
+            hosts.links = nodes.map(|node| ThrottledLink::connect(node as u8)).collect::<Result<_, _>>()?;
+        }
+        Ok(hosts)
+    }
+
+    fn each(&self) -> impl Iterator<Item = (Option<&ThrottledDisk>, Option<&ThrottledLink>)> {
+        (0..self.disks.len().max(self.links.len())).map(|index| (self.disks.get(index), self.links.get(index)))
+    }
+
+    /// Describes the hosts to a driver.
+    pub(super) fn describe(&self) -> Vec<Host> {
+        let host = |(disk, link): (Option<&ThrottledDisk>, Option<&ThrottledLink>)| {
+            let prefixes = [disk.map(ThrottledDisk::command_prefix), link.map(ThrottledLink::command_prefix)];
+            Host {
+                address: link.map_or(Host::default().address, ThrottledLink::address),
+                command_prefix: prefixes.into_iter().flatten().flatten().collect(),
+                disk: disk.map(|disk| disk.path().to_owned()),
+                dirty_bytes: self.dirty_bytes,
+            }
+        };
+        self.each().map(host).collect()
+    }
+
+    /// Gives all disks and links the speeds of the case.
+    pub(super) fn throttle(&self) -> Result<(), RunError> {
+        if let Some(bytes_per_s) = self.case.disk_bytes_per_s {
+            self.disks.iter().try_for_each(|disk| disk.set_speed(bytes_per_s))?;
+        }
+        if let Some(bytes_per_s) = self.case.link_bytes_per_s {
+            self.links.iter().try_for_each(|link| link.set_speed(bytes_per_s))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn slow_disk(&self, node: u32, bytes_per_s: u64) -> Result<(), RunError> {
+        Ok(self.disks[node as usize - 1].set_speed(bytes_per_s)?)
+    }
+
+    pub(super) fn lift_limits(&self) -> Result<(), RunError> {
+        self.disks.iter().try_for_each(ThrottledDisk::lift_limits)?;
+        Ok(self.links.iter().try_for_each(ThrottledLink::lift_limit)?)
+    }
+
+    /// Reads the kernel's counters of each node.
+    pub(super) fn counters(&self, run_id: &str, t_ms: u64) -> Result<Vec<NodeRow>, RunError> {
+        let mut rows = Vec::new();
+        for (node, (disk, link)) in (1..).zip(self.each()) {
+            let (link_sent_bytes, link_received_bytes) = link.map(ThrottledLink::traffic).transpose()?.unzip();
+            rows.push(NodeRow {
+                run_id: run_id.to_owned(),
+                t_ms,
+                node,
+                disk_written_bytes: disk.map(ThrottledDisk::written_bytes).transpose()?,
+                disk_used_bytes: disk.and_then(|disk| Some(self.empty_bytes.saturating_sub(free_bytes(disk.path())?))),
+                link_sent_bytes,
+                link_received_bytes,
+            });
+        }
+        Ok(rows)
+    }
+
+    /// Returns the bytes that all nodes together have sent.
+    pub(super) fn sent_bytes(&self) -> Result<u64, RunError> {
+        self.links.iter().map(|link| Ok(link.traffic()?.0)).sum()
+    }
+
+    /// Waits until followers have caught up and moves have ended, whose bytes would otherwise count as those of a read.
+    pub(super) fn await_idle_links(&self) -> Result<(), RunError> {
+        let deadline = Instant::now() + IDLE_TIMEOUT;
+        while Instant::now() < deadline {
+            check_stop()?;
+            let before = self.sent_bytes()?;
+            std::thread::sleep(Duration::from_secs(1));
+            if self.sent_bytes()? - before < IDLE_BYTES * self.links.len() as u64 {
+                return Ok(());
+            }
+        }
+        Err(RunError::System(format!("the links were still busy {IDLE_TIMEOUT:?} after the last write")))
+    }
+}

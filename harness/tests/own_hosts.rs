@@ -1,0 +1,166 @@
+//! Runs cases with disks, links and events on real brokers, and checks what the kernel has left of them. Requires root.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+const LOAD: &str = r#"
+    record_bytes = "16 kB"
+    window_bytes = "500 kB"
+    disk_bytes_per_s = "4 MB/s"
+    disk_bytes = "1 GB"
+    link_bytes_per_s = "2 MB/s"
+    extra_warmup_s = 1
+    rows = ["walrus-kafka/tuned", "kafka/tuned"]
+"#;
+
+/// A directory with a workload file. The tests take turns, because each run removes the devices that another has left.
+struct Bench {
+    dir: tempfile::TempDir,
+    _turn: MutexGuard<'static, ()>,
+}
+
+impl Bench {
+    fn new(workload: &str) -> Option<Bench> {
+        static TURN: Mutex<()> = Mutex::new(());
+        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        walrus_faults::or_skip(walrus_faults::isolate_mounts())?;
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        fs::write(dir.path().join("case.toml"), workload).unwrap();
+        Some(Bench { dir, _turn: turn })
+    }
+
+    /// Returns the harness's command, run through `wrapper`.
+    fn harness(&self, wrapper: &str, options: &str) -> Command {
+        let mut command = Command::new("env");
+        command.args(wrapper.split_whitespace()).arg(env!("CARGO_BIN_EXE_harness")).current_dir(&self.dir);
+        command.args(format!("run --profile smoke --workload case.toml --out out {options}").split_whitespace());
+        command.arg("--bench-dir").arg(self.dir.path()).stdin(Stdio::null()).stdout(Stdio::null());
+        command
+    }
+
+    fn rows(&self, file: &str) -> Vec<HashMap<String, String>> {
+        csv::Reader::from_path(self.dir.path().join("out").join(file))
+            .unwrap()
+            .deserialize()
+            .map(Result::unwrap)
+            .collect()
+    }
+
+    fn events(&self, row: &HashMap<String, String>) -> Vec<String> {
+        let own = self.rows("events.csv").into_iter().filter(|event| event["run_id"] == row["run_id"]);
+        own.map(|event| event["what"].clone()).collect()
+    }
+
+    /// Returns the directories in `/sys` of the nodes' disks.
+    fn devices(&self) -> Vec<PathBuf> {
+        let name = self.dir.path().file_name().unwrap().to_str().unwrap();
+        let devices = fs::read_dir("/sys/block").unwrap().map(|entry| entry.unwrap().path());
+        devices.filter(|device| image(device).is_some_and(|it| it.contains(name) && it.contains("run/disk"))).collect()
+    }
+}
+
+fn image(device: &Path) -> Option<String> {
+    fs::read_to_string(device.join("loop/backing_file")).ok()
+}
+
+fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_mins(2);
+    while !is_done() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn both_brokers_keep_to_their_links_and_take_a_new_node() {
+    let events = "events = '0 s: add 1 node; 2 s: slow disk 1 to 3 MB/s'";
+    let Some(bench) = Bench::new(&format!("{LOAD}partitions = 2\nround_s = 30\nread_back = true\n{events}")) else {
+        return;
+    };
+    assert!(bench.harness("", "").status().unwrap().success());
+
+    let rows = bench.rows("summary.csv");
+    assert_eq!(rows.len(), 2);
+    for row in &rows {
+        let number = |name: &str| row[name].parse::<f64>().unwrap();
+        assert!(row["verified"] == "true" && row["lost_records"] == "0", "{row:?}");
+        assert!(
+            number("payload_mb_per_s") < 4.2 && number("links_mb_per_s") > 0.9 * number("payload_mb_per_s"),
+            "{row:?}"
+        );
+        assert!(number("drain_per_s") * 0.016 < 4.2 && number("link_bytes_per_read_byte") >= 1.0, "{row:?}");
+
+        let mut events = bench.events(row);
+        let has_reassigned = events.extract_if(.., |what| what == "reassigned").count() > 0;
+        assert_eq!(has_reassigned || row["flags"].contains("reassigning"), row["system"] == "kafka");
+        events.sort();
+        assert_eq!(events, ["added", "joined", "slowed"]);
+    }
+    assert!(bench.devices().is_empty());
+}
+
+#[test]
+fn a_frozen_leader_is_replaced_and_a_row_records_whether_it_had_a_ring() {
+    let case = r#"
+        kind = "failover"
+        rate_per_s = 500
+        idempotent = true
+        topics = 3
+        nodes = 3
+        replicas = 3
+        round_s = 10
+        events = "1 s: freeze leader; 8 s: resume"
+        rows = ["walrus-kafka/tuned", "walrus-kafka/pwrite-tuned"]
+    "#;
+    let Some(bench) = Bench::new(case) else { return };
+    assert!(bench.harness("", "").status().unwrap().success());
+
+    for row in bench.rows("summary.csv") {
+        assert_eq!(bench.events(&row), ["frozen", "replaced", "resumed"]);
+        assert!(row["gap_ms"].parse::<f64>().unwrap() > 500.0, "{row:?}");
+        assert_eq!(row["io_uring"] == "true", row["variant"] == "tuned");
+    }
+}
+
+#[test]
+fn devices_are_removed_after_an_interrupt_and_by_the_next_run_after_a_kill() {
+    let Some(bench) = Bench::new(&format!("{LOAD}nodes = 2\nround_s = 100")) else { return };
+    let end_with = |signal| {
+        let mut harness = bench.harness("", "--systems walrus-kafka").spawn().unwrap();
+        // Formatting does not go through the device, so this many sectors mean that the load is running.
+        let sectors =
+            |device: &PathBuf| fs::read_to_string(device.join("stat")).ok()?.split_whitespace().nth(6)?.parse().ok();
+        wait_until("a disk gets records", || bench.devices().iter().any(|device| sectors(device) > Some(8000_u64)));
+
+        let devices = bench.devices();
+        // SAFETY: passes no memory. The child has not been reaped, so its id is still its own.
+        unsafe { libc::kill(harness.id().cast_signed(), signal) };
+        harness.wait().unwrap();
+        assert_eq!(devices.len(), 2);
+        devices
+    };
+    assert!(end_with(libc::SIGINT).iter().all(|device| !device.exists()));
+
+    let devices = end_with(libc::SIGKILL);
+    wait_until("the kernel has unmounted the disks", || devices.iter().all(|device| image(device).is_none()));
+    assert!(devices.iter().all(|device| device.exists()));
+    assert!(bench.harness("", "--dry-run").status().unwrap().success());
+    assert!(devices.iter().all(|device| !device.exists()));
+}
+
+#[test]
+fn without_privileges_the_case_is_skipped_with_the_remedy() {
+    let Some(bench) = Bench::new(&format!("{LOAD}round_s = 1")) else { return };
+    let unprivileged = "setpriv --bounding-set -sys_admin --inh-caps -sys_admin";
+    let output = bench.harness(unprivileged, "--dry-run --workload writes-burst").output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && said.contains("skipping case.toml: a disk or a link for each node needs root"),
+        "{said}"
+    );
+}
