@@ -301,6 +301,7 @@ MICRO_OUT = $(or $(OUT),$(if $(realpath results/latest),results/latest,results/m
 bench-micro: harness ## Time a batch's validation, a write and a rollover, into micro.csv in OUT=results/latest
 	MICRO_BROKER=$(dir $(HARNESS))walrus MICRO_OUT='$(abspath $(MICRO_OUT))' TMPDIR='$(abspath $(or $(BENCH_DIR),/var/tmp))' \
 	  $(PLAIN) bench -p walrus-benches
+	@[ ! -e '$(MICRO_OUT)/summary.csv' ] || $(HARNESS) report '$(MICRO_OUT)' > /dev/null
 
 # Each measurement is a module of engine/tests/cluster/measurements, whose comment lists its options.
 MEASUREMENTS := idle many_segments raft_entries rollover_pause starved
