@@ -53,6 +53,8 @@ CLIENTS = [
           python=True, jars=CLIENT_JARS, go="queues/franz"),
     Suite("ends", "Run seven clients to the end of mirrored, restored and compacted topics", ("ONLY=sarama",),
           python=True, jars=CLIENT_JARS, go="ends/go"),
+    Suite("backlogs", "Run seven clients through segments that their leader lacks, and kill a holder", ("ONLY=sarama",),
+          python=True, jars=CLIENT_JARS, go="ends/go"),
     Suite("web-uis", "Make the calls behind the pages of Kafka UI and Redpanda Console", ("ONLY=secure", "CLIENT=java"),
           python=True, jars=CLIENT_JARS, go="web_uis/franz"),
     Suite("racks", "Measure Java and librdkafka consumers that fetch from followers", ("ONLY=tail", "CLIENT=java"),

@@ -47,7 +47,7 @@ def retry(request):
 
 
 def producer(nodes: Cluster, address: str, kills: int, idempotent: bool = True) -> list[str]:
-    create_topic(nodes, TOPIC, f"partitions=1 rotate=balance segment_entries={SEGMENT_RECORDS}")
+    create_topic(nodes, TOPIC, f"partitions=1 rotate=load segment_entries={SEGMENT_RECORDS}")
     # Without idempotence only one request may be in flight, or a retry would reorder records.
     settings = {"enable.idempotence": True} if idempotent else {"max.in.flight.requests.per.connection": 1}
     sending, acked, failed = Producer({"bootstrap.servers": address, "log_level": LOG_LEVEL, **settings}), {}, []

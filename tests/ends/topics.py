@@ -113,7 +113,7 @@ def with_partial_batch(cluster: Cluster, names: list[str], start: int) -> list[T
     struct.pack_into(">I", batch, 17, calc_crc32c(bytes(batch[21:])))
     for name in names:
         mirror = string(name) + string("source")
-        send(cluster, 1, CREATE_MIRROR, mirror + string("rotate=balance") + struct.pack(">i", 0))
+        send(cluster, 1, CREATE_MIRROR, mirror + string("rotate=load") + struct.pack(">i", 0))
 
         def append() -> bool:
             leader = state_of(cluster.nodes(), name)["leader_node"]

@@ -159,7 +159,7 @@ def restart(cluster: Cluster, queue: Queue, holder: Worker, other: Worker) -> fl
 
 def run_restarts(cluster: Cluster, command: list, client: str) -> None:
     # After a rotation, the records would be held through another node than the one that is restarted.
-    queue = Queue(cluster, f"{client}-restarts", rotate="balance")
+    queue = Queue(cluster, f"{client}-restarts", rotate="load")
     workers = [Worker([*command, cluster.addresses(), queue.topic, queue.group]) for _ in range(2)]
     try:
         # The workers change places, so each must go on after it has lost its connection and its records.

@@ -30,9 +30,9 @@ RECORD_BYTES = 100
 CROSSING_MAX = 0.05
 SLOWDOWN_MAX = 2
 SETTINGS = {
-    "tail": "rotate=balance segment_entries=1000000",
+    "tail": "rotate=load segment_entries=1000000",
     "rotation": "rotate=always segment_entries=3000",
-    "kills": "rotate=balance segment_entries=3000",
+    "kills": "rotate=load segment_entries=3000",
 }
 
 

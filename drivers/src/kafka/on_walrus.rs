@@ -1,6 +1,6 @@
 //! Drives Walrus with Kafka's client, so that only the broker differs from Kafka's row.
 //!
-//! In the variant `rotating`, the topics have `rotate=always`, which only the text protocol can set.
+//! In the variant `rotating`, the topics are registered with `rotate=always`, which every release understands.
 
 use super::settings::Settings;
 use super::{KafkaSession, broker, tls};

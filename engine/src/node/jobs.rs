@@ -9,6 +9,7 @@ use walrus_context::jobs::{Job, JobKind, OnDemand, Pace};
 use walrus_coordinators::groups::expiry::GroupCleanupJob;
 use walrus_coordinators::transactions::TransactionCleanupJob;
 use walrus_lifecycle::balancer::BalanceJob;
+use walrus_lifecycle::balancer::rotation::RotationJob;
 use walrus_lifecycle::decommission::DecommissionJob;
 use walrus_lifecycle::repair::mover::MoveJob;
 use walrus_lifecycle::repair::{RepairJob, Repairs};
@@ -54,6 +55,7 @@ fn create(kind: JobKind, broker: Arc<Broker>, repairs: Arc<Repairs>) -> Box<dyn 
         JobKind::Move => Box::new(MoveJob::new(log)),
         JobKind::Decommission => Box::new(DecommissionJob::new(repairs)),
         JobKind::Balance => Box::new(BalanceJob::new(log)),
+        JobKind::Rotation => Box::new(RotationJob::new(log)),
         JobKind::CursorExpiry => Box::new(CursorExpiryJob::new(log)),
         JobKind::GroupCleanup => Box::new(GroupCleanupJob::new(Arc::clone(&broker.groups))),
         JobKind::TransactionCleanup => Box::new(TransactionCleanupJob::new(Arc::clone(&broker.transactions))),

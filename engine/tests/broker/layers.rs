@@ -26,7 +26,7 @@ const PARTITIONS: &[&str] = &[
     "rpc/messages",
     "rpc/transactions",
     "Log balance failures fetched_bytes follower_standing schedule throttle transaction_hooks",
-    "read/budget",
+    "read/budget read/relayed",
     "bucket_cache",
     "incomplete_segments",
     "replication",

@@ -172,7 +172,7 @@ const SECTIONS: &[(&str, &str)] = &[
     ("walrus_compaction_dirty_bytes", "Compaction"),
     ("walrus_offload_pending_bytes", "Tiered storage"),
     ("walrus_raft_term", "Raft"),
-    ("walrus_balance_handovers_total", "Balancing"),
+    ("walrus_pressure_ratio", "Balancing"),
     ("walrus_connection_buffer_bytes", "Memory and process"),
 ];
 

@@ -307,7 +307,7 @@ fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
 #[cfg(target_os = "linux")]
 fn existing_records_survive_their_first_node_after_the_replication_factor_is_raised() {
     let mut cluster = Cluster::start_open(3, &["--balance-delay-ms", "3600000"]);
-    cluster.register("t", &["partitions=3", "replicas=1", "rotate=balance", "segment_entries=2"]);
+    cluster.register("t", &["partitions=3", "replicas=1", "rotate=load", "segment_entries=2"]);
     let first = cluster.leader(1, "t");
     let other = cluster.other_than(&[first]);
     let cli = Cli(cluster.node(other).client_address());

@@ -3,8 +3,11 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"log"
+	"net"
 	"os"
 	"strconv"
 	"strings"
@@ -72,7 +75,11 @@ func readWithSarama(brokers []string, readsCommitted bool, topic string, offset 
 		case message := <-partition.Messages():
 			printRecord(topic, message.Offset, message.Key)
 		case err := <-partition.Errors():
-			log.Fatal(err)
+			// Sarama also reports a lost connection, and then reconnects by itself.
+			var network net.Error
+			if !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) && !errors.As(err, &network) {
+				log.Fatal(err)
+			}
 		}
 	}
 }

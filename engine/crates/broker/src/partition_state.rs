@@ -22,6 +22,8 @@ pub struct PartitionStatus {
     pub sealed_segments: BTreeMap<u64, u64>,
     /// Node ids by segment number.
     pub segment_leaders: BTreeMap<u64, NodeId>,
+    /// The nodes that hold each segment, by segment number.
+    pub segment_replicas: BTreeMap<u64, Vec<NodeId>>,
     #[serde(rename = "topic")]
     pub name: String,
     pub partition_id: PartitionId,
@@ -121,17 +123,19 @@ fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Parti
         }
     }
     let offsets = partition.offsets();
+    let holders = |segment: &SegmentInfo| segment.replicas.iter().map(|replica| replica.node_id).collect::<Vec<_>>();
     PartitionStatus {
         current_segment: last.number,
         leader_node: last.leader,
         last_sealed_entry_offset: last.base_offset,
         sealed_segments,
         segment_leaders: info.segments.iter().map(|segment| (segment.number, segment.leader)).collect_ordered(),
+        segment_replicas: info.segments.iter().map(|segment| (segment.number, holders(segment))).collect_ordered(),
         name: partition.name.to_string(),
         partition_id: info.id,
         epoch: last.epoch,
         phase: phase(&last.phase, &partition.append_state()),
-        replicas: last.replicas.iter().map(|replica| replica.node_id).collect(),
+        replicas: holders(last),
         under_replicated_segments: under_replicated_segments(state, info),
         write_quorum: last.write_quorum,
         first_offset: offsets.log_start_offset,

@@ -4,12 +4,12 @@
 //! cluster may move the partition again later. The followers are always chosen by placement. Kafka has no request that
 //! changes the replication factor, so tools do that by listing more or fewer replicas. Such a request sets the factor
 //! and the leaders, and the listed followers are ignored. A request that only asks for different followers is rejected,
-//! because the next rollover would undo it.
+//! because the balancer would undo it.
 
 use std::collections::{BTreeSet, HashSet};
 
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::types::{NodeId, SegmentUid};
+use walrus_common::types::{HandoverCause, NodeId, SegmentUid};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_lifecycle::balancer;
 use walrus_metadata::balance::{Handover, expected_replicas};
@@ -177,7 +177,8 @@ fn handovers(state: &State, topic: &str, assignments: &[Assignment]) -> SmallMap
         if let Some(partition) = state.partition(topic, assignment.index).filter(|it| !assignment.is_in_effect(it)) {
             let last = partition.last();
             let uid = SegmentUid { partition_id: partition.id, number: last.number };
-            let handover = Handover { segment: SegmentAt { uid, epoch: last.epoch }, to: assignment.replicas[0] };
+            let segment = SegmentAt { uid, epoch: last.epoch };
+            let handover = Handover { segment, to: assignment.replicas.clone(), cause: HandoverCause::Reassignment };
             by_leader.entry(last.leader).or_default().push(handover);
         }
     }

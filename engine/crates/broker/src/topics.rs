@@ -205,7 +205,7 @@ pub(crate) fn config_of(node: &Config, settings: TopicSettings) -> TopicConfig {
     let partitions = settings.partitions.unwrap_or(1);
     TopicConfig {
         partitions,
-        rotation: settings.rotation.unwrap_or(if partitions > 1 { Rotation::Balance } else { Rotation::Always }),
+        rotation: settings.rotation.unwrap_or(if partitions > 1 { Rotation::Load } else { Rotation::Always }),
         ignores_retention: false,
         replicas: settings.replicas.unwrap_or(REPLICAS_DEFAULT),
         durability: settings.durability.unwrap_or(node.default_durability),
@@ -235,7 +235,7 @@ fn check_settings(broker: &Broker, name: &str, settings: TopicSettings) -> Resul
         let same_limit = |asked: Option<u64>, is: Option<u64>| asked.is_none() || asked == is;
         Some(
             same(settings.partitions.map(u64::from), config.partitions.into())
-                && settings.rotation.is_none_or(|rotation| rotation == config.rotation)
+                && settings.rotation.is_none_or(|rotation| rotation == config.effective_rotation())
                 && same(settings.replicas.map(u64::from), config.replicas.into())
                 && settings.durability.is_none_or(|durability| durability == config.effective_durability())
                 && settings.acks.is_none_or(|acks| acks == config.acks)

@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn a_manifest_keeps_its_format() {
         // The fixture of the metadata commands has all variants of the enums in a topic's config.
-        golden::check_except::<Manifest>(FIXTURE, &["balance", "synced", "all"]);
+        golden::check_except::<Manifest>(FIXTURE, &["load", "synced", "all"]);
         let (encoded, checksum) = example().encode();
         assert!(encoded.starts_with(format!("{{\"format\":2,\"checksum\":{checksum}}}\n").as_bytes()));
     }

@@ -87,22 +87,27 @@ impl FromStr for AckPolicy {
     }
 }
 
-/// How the leader of a partition's next segment is chosen.
+/// When a partition moves to other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rotation {
     /// Leadership moves to the next node at every rollover.
     #[default]
     Always,
-    /// The leader stays, until the cluster moves it to even out the nodes.
-    Balance,
+    /// The partition moves when one of its nodes is under [`Pressure`], and to even out the leaders. Release 0.5.0 and
+    /// its backups call this `balance`.
+    #[serde(alias = "balance")]
+    Load,
+    /// The partition moves only when one of its nodes fails or leaves.
+    Never,
 }
 
 impl fmt::Display for Rotation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Rotation::Always => "always",
-            Rotation::Balance => "balance",
+            Rotation::Load => "load",
+            Rotation::Never => "never",
         })
     }
 }
@@ -113,8 +118,9 @@ impl FromStr for Rotation {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "always" => Ok(Rotation::Always),
-            "balance" => Ok(Rotation::Balance),
-            other => Err(format!("expected `always` or `balance`, not `{other}`")),
+            "load" | "balance" => Ok(Rotation::Load),
+            "never" => Ok(Rotation::Never),
+            other => Err(format!("expected `load`, `always` or `never`, not `{other}`")),
         }
     }
 }
@@ -345,6 +351,12 @@ pub struct SegmentUid {
 }
 
 impl SegmentUid {
+    /// Returns a number that is the same on every node, and unrelated to the segment's age and partition.
+    pub fn scattered(self) -> u32 {
+        const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+        ((self.partition_id.0.wrapping_mul(GOLDEN_RATIO) ^ self.number).wrapping_mul(GOLDEN_RATIO) >> 32) as u32
+    }
+
     const POSITION_BITS: u32 = 36;
     /// The largest value of [`SegmentUid::rewrite`].
     pub const REWRITE_MAX: u32 = (1 << (u64::BITS - Self::POSITION_BITS)) - 1;
@@ -385,6 +397,68 @@ pub struct DiskUsage {
     pub stored_bytes: u64,
     pub incoming_segments: u64,
     pub incoming_bytes: u64,
+}
+
+/// How close a node is to slowing its writers or to running out of disk space, from 0 to 100.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Pressure(u8);
+
+impl Pressure {
+    pub const MAX: Pressure = Pressure(100);
+
+    /// Returns `used` as a share of `limit`, rounded up.
+    pub fn of(used: u64, limit: u64) -> Self {
+        Pressure(used.saturating_mul(100).div_ceil(limit.max(1)).min(100) as u8)
+    }
+
+    pub fn percent(self) -> u8 {
+        self.0
+    }
+
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Pressure(self.0.saturating_add(other.0)).min(Self::MAX)
+    }
+
+    /// Returns true if the node should give up hot segments. Writeback runs at full speed from 75 on, so a backlog gets
+    /// this far only if the disk is slower than the writers.
+    pub fn is_high(self) -> bool {
+        self.0 >= 90
+    }
+
+    /// Returns true if the node can take hot segments. The distance from [`Pressure::is_high`] keeps them from moving
+    /// between nodes that are about equally busy.
+    pub fn leaves_room(self) -> bool {
+        self.0 <= 50
+    }
+}
+
+/// Why a leader is asked to end a segment early.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HandoverCause {
+    /// One of its nodes is under [`Pressure`].
+    Pressure,
+    /// The nodes lead or follow uneven numbers of partitions.
+    Balance,
+    /// An operator has asked for it.
+    Reassignment,
+    /// One of its replicas is damaged.
+    Repair,
+}
+
+impl HandoverCause {
+    pub const ALL: [Self; 4] = [Self::Pressure, Self::Balance, Self::Reassignment, Self::Repair];
+
+    /// Returns the name that the JSON and the metrics have.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Pressure => "pressure",
+            Self::Balance => "balance",
+            Self::Reassignment => "reassignment",
+            Self::Repair => "repair",
+        }
+    }
 }
 
 /// How slow a node is at the moment.

@@ -43,7 +43,7 @@ impl InternalTopic {
         TopicSettings {
             partitions: Some(self.partitions),
             replicas: Some(REPLICAS),
-            rotation: Some(Rotation::Balance),
+            rotation: Some(Rotation::Load),
             // Skip the fsyncs in development mode. Its data is temporary, and the first synced write would create the
             // 64 MiB journal.
             durability: Some(if context.config.dev { Durability::PageCache } else { Durability::Synced }),

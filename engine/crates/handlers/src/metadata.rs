@@ -188,7 +188,7 @@ pub(crate) async fn find_or_create<'a>(
 
 async fn create(broker: &Broker, session: &Session, name: &str) -> Result<(), Code> {
     let partitions = Some(broker.context.config.kafka_partitions);
-    let rotation = Some(Rotation::Balance);
+    let rotation = Some(Rotation::Load);
     let settings = TopicSettings { partitions, rotation, ..TopicSettings::default() };
     match topics::register_for(broker, session, name, settings).await {
         // Another client has just created the topic with different settings.

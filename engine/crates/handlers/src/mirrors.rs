@@ -39,7 +39,7 @@ pub(crate) async fn create(context: &RequestContext<'_>, request: CreateMirrorRe
         for pair in request.register.split_whitespace() {
             settings.set(pair).map_err(|error| (Code::InvalidConfig, error.to_string()))?;
         }
-        settings.rotation.get_or_insert(Rotation::Balance);
+        settings.rotation.get_or_insert(Rotation::Load);
         let changes: Vec<_> = request.settings.iter().map(|it| Change::set(it.name, Some(it.value))).collect();
         let created = mirrors::create(broker, session, name, request.source, settings, &changes).await;
         if created != Ok(false) {

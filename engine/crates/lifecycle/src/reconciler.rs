@@ -254,6 +254,11 @@ fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: 
             set_writing(partition, AppendState::RollingOver);
         }
         Phase::Open => {
+            if !log.replicas().is_named(&last.replicas)
+                && let Some(previous) = partition.segment(SegmentUid { number: last.number - 1, ..at.uid })
+            {
+                previous.record_departure();
+            }
             work.replicas.extend(replica_to_open(log, partition, last));
             set_writing(partition, AppendState::Elsewhere(last.leader));
             partition.change(|chain| rollover::record_end(log, chain));

@@ -1,9 +1,11 @@
 //! The state that the balancer shares with the rest of the node.
 
+use std::collections::BTreeMap;
+
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
 use walrus_common::collections::SmallMap;
-use walrus_common::types::{DiskUsage, NodeId};
+use walrus_common::types::{DiskUsage, HandoverCause, NodeId};
 use walrus_metadata::balance::Handover;
 
 /// Handovers for this node to carry out, and the channel that confirms them.
@@ -20,7 +22,9 @@ pub struct Balance {
 #[derive(Debug, Clone, Default)]
 pub struct Progress {
     /// Number of open segments that this node has rolled over on request.
-    pub handovers: u64,
+    pub handovers: BTreeMap<HandoverCause, u64>,
+    /// This node, as the Raft leader, has moved segments for pressure since it last evened out the leaders.
+    pub has_rotated: bool,
     /// Number of balancing rounds that considered all nodes and found nothing to move. `walrus-cli cluster rebalance`
     /// waits until this number increases.
     pub balanced_checks: u64,

@@ -69,7 +69,7 @@ pub async fn led_partitions(log: &Arc<Log>, node_id: NodeId, partitions: Vec<Par
 }
 
 /// Requests a part of a node's report.
-async fn ask(log: &Arc<Log>, node_id: NodeId, request: ReplicaRequest) -> Option<ReplicaResponse> {
+pub(crate) async fn ask(log: &Arc<Log>, node_id: NodeId, request: ReplicaRequest) -> Option<ReplicaResponse> {
     let timeout = log.context.scaled(REPORT_TIMEOUT);
     Some(tokio::time::timeout(timeout, call(log, node_id, request, &Bytes::new())).await.ok()?.ok()?.0)
 }

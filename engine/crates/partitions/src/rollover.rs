@@ -25,7 +25,7 @@ use crate::Log;
 use crate::partition::transactions::try_last_stable_offset;
 use crate::partition::{AppendState, Chain, Partition};
 
-/// Timeout for the records in flight to commit. After it, the leader requests a recovery.
+/// The leader requests a recovery if none of the records in flight commits for this long.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a proposal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -121,29 +121,42 @@ pub async fn hand_over(log: &Arc<Log>, partitions: Vec<Arc<Partition>>) {
 
 /// Like [`hand_over`], but requests the next leader of each partition.
 pub async fn hand_over_to(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, NodeId)>) {
+    let placed = |(partition, leader)| (partition, Placement { leader, ..Placement::default() });
+    hand_over_as(log, partitions.into_iter().map(placed).collect()).await;
+}
+
+/// Like [`hand_over`], but requests the next placement of each partition.
+pub async fn hand_over_as(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, Placement)>) {
     let mut closings = JoinSet::new();
-    for (partition, leader) in partitions {
+    for (partition, next) in partitions {
         let open = partition.chain().last().segment.clone();
         if let Some(segment) = open.filter(|segment| stop_assigning(log, &partition, segment, None)) {
             let log = Arc::clone(log);
             closings.spawn(async move {
-                let next = Placement { leader, ..Placement::default() };
                 close(&log, &partition, &segment).await.map(|closing| (partition, Closing { next, ..closing }))
             });
         }
     }
 
-    let mut drained = Vec::new();
-    let mut stuck = Vec::new();
-    while let Some(closing) = closings.join_next().await {
-        match closing {
-            Ok(Ok(closing)) => drained.push(closing),
-            Ok(Err(at)) => stuck.push(at),
-            // The panic has already been logged.
-            Err(_) => {}
+    // Collect the closings in rounds. Otherwise the writers of all these partitions would wait for the slowest drain.
+    while !closings.is_empty() {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let mut drained = Vec::new();
+        let mut stuck = Vec::new();
+        while let Ok(Some(closing)) = tokio::time::timeout_at(deadline, closings.join_next()).await {
+            match closing {
+                Ok(Ok(closing)) => drained.push(closing),
+                Ok(Err(at)) => stuck.push(at),
+                // The panic has already been logged.
+                Err(_) => {}
+            }
         }
+        propose_in_batches(log, drained).await;
+        begin_seal(log, stuck).await;
     }
+}
 
+async fn propose_in_batches(log: &Log, mut drained: Vec<(Arc<Partition>, Closing)>) {
     while !drained.is_empty() {
         let mut weight = 0;
         let excess = drained.iter().rposition(|(_, closing)| {
@@ -153,8 +166,6 @@ pub async fn hand_over_to(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, NodeI
         let some = drained.split_off(excess.map_or(0, |index| index + 1));
         propose(log, some).await;
     }
-
-    begin_seal(log, stuck).await;
 }
 
 /// Stops accepting appends to `segment`. Returns false if the rollover has already started or another node leads.
@@ -191,6 +202,8 @@ async fn close(log: &Arc<Log>, partition: &Partition, segment: &Segment) -> Resu
         .as_ref()
         .is_some_and(|(_, leading)| leading.waiting(segment) >= Some(log.context.scaled(watchdog::STUCK_AFTER)));
 
+    let is_stranded = !segment.has_other_replicas() && watchdog::cannot_lead(log);
+
     segment.close();
     let at = SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch };
     let count = drain(log, segment).await.ok_or(at)?;
@@ -214,7 +227,7 @@ async fn close(log: &Arc<Log>, partition: &Partition, segment: &Segment) -> Resu
         holders: None,
         next: Placement::default(),
         cursors: partition.cursors().final_positions().await,
-        hands_over: is_stuck || log.context.shutdown.is_leaving(),
+        hands_over: is_stuck || is_stranded || log.context.shutdown.is_leaving(),
         max_time_ms: segment.max_time_ms(count),
         holes: segment.holes(count),
         producers: crate::producer_replay::filter_for_seal(log, segment, count),
@@ -236,7 +249,14 @@ async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
         let _ = segment.wait_local_end(assigned).await;
         return Some(segment.local_end());
     }
-    let drained = tokio::time::timeout(log.context.scaled(DRAIN_TIMEOUT), segment.wait_committed(assigned)).await;
+    // Followers that are throttled are slow but not stuck. A recovery would only add its fsyncs to their disks' work.
+    let drained = loop {
+        let committed = segment.committed();
+        let drained = tokio::time::timeout(log.context.scaled(DRAIN_TIMEOUT), segment.wait_committed(assigned)).await;
+        if drained.is_ok() || segment.committed() == committed {
+            break drained;
+        }
+    };
     if let Some((_, leading)) = log.led.get(segment.spec().uid) {
         leading.hurry();
     }

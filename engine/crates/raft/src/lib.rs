@@ -190,6 +190,11 @@ impl Metadata {
         self.view(|state| voters::has_final_role(state, group.membership(), self.raft_node.raft_id()))
     }
 
+    /// Returns true if this node has stopped renewing its lease, because it is much slower than the others.
+    pub fn is_stalled(&self) -> bool {
+        self.raft_node.holder.self_check().is_stalled()
+    }
+
     /// Returns true if the voters deny this node a lease, because its links to other nodes fail.
     pub fn is_excluded(&self) -> bool {
         self.raft_node.links.is_excluded()

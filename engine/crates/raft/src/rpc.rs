@@ -6,7 +6,7 @@ use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use walrus_common::level::Level;
-use walrus_common::types::{Delays, NodeId};
+use walrus_common::types::{Delays, NodeId, Pressure};
 use walrus_metadata::placement::PlacementError;
 use walrus_metadata::state::{Command, Incarnation, NodeInfo, Outcome};
 use walrus_peer::control::{CallError, Control};
@@ -42,6 +42,7 @@ pub(crate) enum Request {
         length_ms: u32,
         /// True if the sender is shutting down, so that it should get no new segments.
         stopping: bool,
+        pressure: Pressure,
     },
     /// Tests a link. The recipient echoes the text.
     Probe(String),

@@ -179,6 +179,7 @@ fn node_row(snapshot: &Snapshot, id: NodeId, info: &NodeInfo) -> Value {
         "bytes_in": summary.map(|node| node.bytes_in),
         "bytes_out": summary.map(|node| node.bytes_out),
         "free_bytes": summary.map(|node| node.free_bytes),
+        "pressure": summary.map(|node| node.pressure),
         "uptime_ms": summary.map(|node| node.uptime_ms),
         "version": summary.map(|node| &node.version),
     })

@@ -62,6 +62,7 @@ function nodeTable(cluster) {
     ["Segments", "number", (node) => count(node.segments)],
     ["Stored", "number", disk],
     ["Disk free", "number", (node) => size(node.free_bytes)],
+    ["Pressure", "number", ({ pressure }) => (pressure == null ? "–" : `${pressure}%`)],
     ["Clients", "number", (node) => count(node.connections)],
     ["Uptime", "number", (node) => duration(node.uptime_ms)],
     ["Version", "", version],

@@ -21,11 +21,11 @@ use walrus_broker::status::Status;
 use walrus_broker::status::cluster::Scraped;
 use walrus_broker::status::groups::Ages;
 use walrus_broker::status::topic_metrics::{TopicMetrics, topic_metrics};
-use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics};
+use walrus_client::protocol::metrics::BrokerMetrics;
 use walrus_client::protocol::status::{ClusterReport, Contact, GroupRow, ImpairedPartitions, ProblemKind, problems};
 use walrus_common::histogram::{Histogram, HistogramSnapshot};
 use walrus_common::platform::{clock, exec};
-use walrus_common::types::NodeId;
+use walrus_common::types::{HandoverCause, NodeId};
 use walrus_context::access::quotas::{QuotaKind, QuotaUsage};
 use walrus_context::access::{Session, audit};
 use walrus_context::jobs::{JobKind, Jobs};
@@ -143,7 +143,7 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
     compaction(&mut out, &broker.cleaner, broker.context.jobs.errors(JobKind::Compaction));
     tiering::add(&mut out, &status.broker.tiering);
     raft(&mut out, &status.raft);
-    balance(&mut out, node_of(status.raft.id), &status.broker.balance);
+    balance(&mut out, node_of(status.raft.id), &status.broker);
     memory(&mut out, &status.broker);
     process::add(&mut out);
 
@@ -430,9 +430,21 @@ fn memory(out: &mut Scrape, broker: &BrokerMetrics) {
 }
 
 /// Adds the progress of balancing.
-fn balance(out: &mut Scrape, me: NodeId, balance: &BalanceMetrics) {
+fn balance(out: &mut Scrape, me: NodeId, broker: &BrokerMetrics) {
+    let BrokerMetrics { balance, report, .. } = broker;
     let disk = balance.nodes.iter().find(|share| share.node == me).map(|share| share.disk).unwrap_or_default();
-    out.counter("walrus_balance_handovers_total", "Segments that this node ended for balance", balance.handovers);
+    out.series(
+        "walrus_pressure_ratio",
+        "How close this node is to slowing its writers or to running out of space",
+        std::iter::once((Labels::new(), ConstGauge::new(f64::from(report.pressure.percent()) / 100.0))),
+    );
+    let handovers = HandoverCause::ALL.into_iter().map(|cause| {
+        (
+            vec![("cause", cause.name().to_owned())],
+            ConstCounter::new(report.handovers.get(&cause).copied().unwrap_or(0)),
+        )
+    });
+    out.series("walrus_balance_handovers_total", "Segments that this node ended early on request", handovers);
     out.counter("walrus_balance_moved_bytes_total", "Sealed segments moved to this node", balance.moved_bytes);
     out.gauge("walrus_balance_incoming_bytes", "Sealed segments yet to move to this node", disk.incoming_bytes);
     out.gauge("walrus_stored_bytes", "Sealed segments that this node stores", disk.stored_bytes);

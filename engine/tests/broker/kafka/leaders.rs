@@ -71,7 +71,7 @@ fn start_two() -> [TestBroker; 2] {
         })
     };
     let first = start(1, None, &["default=127.0.0.1:0", "outside=127.0.0.1:0,advertise=one.example:1"]);
-    assert_eq!(first.client().call("REGISTER t replicas=1 rotate=balance"), "OK");
+    assert_eq!(first.client().call("REGISTER t replicas=1 rotate=load"), "OK");
     let second = start(2, Some(&first), &["default=127.0.0.1:0", "outside=127.0.0.1:0", "alone=127.0.0.1:0"]);
     [first, second]
 }

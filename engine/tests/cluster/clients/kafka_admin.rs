@@ -56,7 +56,7 @@ fn any_node_shows_the_effects_of_a_dead_node() {
 #[test]
 fn a_reassignment_moves_the_leader_and_changes_the_replication_factor_under_load() {
     let mut cluster = Cluster::start_with(3, &["--balance-delay-ms", "3600000"]);
-    cluster.register("t", &["rotate=balance"]);
+    cluster.register("t", &["rotate=load"]);
     cluster.register("two", &["partitions=2"]);
     let reassign = |topic: &str, replicas: &[i32]| {
         let partition =

@@ -1,4 +1,4 @@
-//! Kafka consumers that name a rack read from a follower in it (KIP-392).
+//! Kafka consumers are referred to a follower in their rack, or to the holder of a sealed segment (KIP-392).
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -210,4 +210,56 @@ fn followers_serve_only_committed_transactions_through_compaction_and_a_kill() {
     cluster.wait_healthy();
     load.verify(&cluster);
     assert!(cluster.ids().into_iter().any(|id| fetched_bytes(&cluster, id, "client", "same") > 0));
+}
+
+/// Returns three nodes with a sealed segment of ten large records on the first of the returned nodes, and an open one
+/// with one record on the second.
+fn with_a_moved_backlog() -> (Cluster, u64, u64) {
+    let cluster = three_racks(&["--balance-delay-ms", "3600000"]);
+    cluster.register("t", &["replicas=1", "segment_entries=10"]);
+    let holder = cluster.leader(1, "t");
+    (0..10).for_each(|_| cluster.client(1).put("t", &vec![b'x'; 600_000]).expect("is stored"));
+    let leader = eventually("the leader rotates", || Some(cluster.leader(holder, "t")).filter(|next| *next != holder));
+    put(&cluster, leader);
+    (cluster, holder, leader)
+}
+
+#[test]
+fn a_consumer_reads_a_moved_backlog_at_its_holder_and_is_sent_back() {
+    let (cluster, holder, leader) = with_a_moved_backlog();
+    let mut at_leader = Consumer::new(&cluster, leader, "");
+    assert_eq!(at_leader.fetch(0, 60_000), (0, Some(holder), vec![]));
+
+    let mut at_holder = Consumer::new(&cluster, holder, "");
+    let first = eventually("the holder serves", || at_holder.poll(0, 0).filter(|data| data.error_code == 0));
+    assert_eq!((first.high_watermark, first.last_stable_offset), (11, 11), "the end is the leader's");
+    assert_eq!(at_holder.fetch(9, 0), (0, None, vec![9]));
+    assert_eq!(at_holder.fetch(10, 60_000), (0, Some(leader), vec![]));
+    for offset in [10, 12] {
+        assert_eq!(at_holder.fetch(offset, 0).0, NOT_LEADER_OR_FOLLOWER, "only the leader knows the end");
+    }
+    assert_eq!(at_leader.fetch(10, 0), (0, None, vec![10]));
+    assert_eq!(fetched_bytes(&cluster, leader, "replica", "other"), 0);
+}
+
+#[test]
+fn the_leader_relays_and_reads_ahead_where_a_referral_does_not_help() {
+    let (cluster, holder, leader) = with_a_moved_backlog();
+    let relayed = || fetched_bytes(&cluster, leader, "replica", "other");
+    let mut returning = Consumer::new(&cluster, leader, "");
+    assert_eq!(returning.fetch(0, 0).1, Some(holder));
+
+    let mut offsets = returning.fetch(0, 0).2;
+    let sent = fetched_bytes(&cluster, leader, "client", "unknown");
+    eventually("the next records arrive before the consumer asks", || relayed() > sent);
+    while offsets.len() < 11 {
+        let (code, referral, more) = returning.fetch(offsets.len() as i64, 0);
+        assert_eq!((code, referral), (0, None), "a segment has one referral");
+        offsets.extend(more);
+    }
+    assert_eq!(offsets, (0..11).collect::<Vec<_>>());
+    assert!(relayed() < 8_000_000, "what was read ahead is used");
+
+    assert_eq!(Consumer::new(&cluster, leader, "").fetch(8, 0).2[0], 8, "the rest is small");
+    assert_eq!(Consumer::new(&cluster, leader, &rack_of(leader)).fetch(0, 0).2[0], 0, "the holder is in another rack");
 }

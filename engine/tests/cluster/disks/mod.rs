@@ -4,5 +4,6 @@ mod disk_full;
 mod empty_disk;
 mod lost_majority;
 mod power_loss;
+mod pressure;
 mod replace_nodes;
 mod stalled_disk;

@@ -1,8 +1,11 @@
 //! A node's disk stalls: its I/O blocks without an error while its network keeps working. Its partitions fail over, and
 //! it recovers once the disk resumes.
 
+use std::time::Duration;
+
 use walrus_faults::{DiskSize, DiskStall, Machine, or_skip};
 use walrus_testkit::cluster::Cluster;
+use walrus_testkit::eventually;
 
 use crate::support::under_load::UnderLoad;
 
@@ -41,4 +44,28 @@ fn stall_every_disk_in_turn(durability: &str) {
         under_load.wait_for_recovery();
     }
     under_load.verify();
+}
+
+/// No other node could recover that segment, so the partition would be down for as long as the disk is.
+#[test]
+fn a_stalled_node_hands_over_a_partition_of_which_it_has_the_only_replica() {
+    const SLOW: u64 = 3;
+    let mut cluster = Cluster::prepare_here(3, &[]);
+    std::fs::create_dir_all(cluster.node(SLOW).data_dir()).expect("the mount point is created");
+    let Some(machine) = or_skip(Machine::start(&cluster.node(SLOW).data_dir(), DISK)) else { return };
+    cluster.start_all_fresh();
+    let topic = cluster.register_led_by(&["replicas=1", "rotate=load"], |leader| leader == SLOW);
+    cluster.client(1).put(&topic, b"before").expect("is stored");
+
+    let stall = machine.stall().expect("the disk stalls");
+    // The node notices the stall when it has to store a Raft entry.
+    eventually("a topic is created", || cluster.client(1).call_raw(b"REGISTER other").is_ok());
+    eventually("the partition moves", || cluster.leader(1, &topic) != SLOW);
+    eventually("it takes records", || cluster.client(1).put(&topic, b"after").is_ok());
+
+    drop(stall);
+    eventually("the old record is readable", || {
+        let mut client = cluster.client(1);
+        client.fetch(&topic, 0, 1, 1 << 20, Duration::ZERO).is_ok_and(|read| read.records.iter().eq([&b"before"[..]]))
+    });
 }

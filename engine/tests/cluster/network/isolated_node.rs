@@ -99,7 +99,7 @@ fn kafka_workers(cluster: &Cluster, topic: &str, victim: u64) -> [Worker; 3] {
 fn clients_of_an_isolated_node_move_to_the_majority() {
     let Some(network) = Network::build(3) else { return };
     let mut cluster = Cluster::start_on(&network, 3, &[]);
-    cluster.register("t", &["rotate=balance"]);
+    cluster.register("t", &["rotate=load"]);
     let load = Load::start(&cluster, "t");
     // The first call creates the groups' internal topic, which may take long enough for leaders to move.
     eventually("groups have coordinators", || KafkaClient::new(cluster.addresses(), "t").coordinator("any"));
@@ -107,7 +107,7 @@ fn clients_of_an_isolated_node_move_to_the_majority() {
     let mut workers = Vec::from(kafka_workers(&cluster, "t", victim));
 
     // The text clients know all nodes and start at the victim. Their writes are forwarded.
-    let other = cluster.register_led_by(&["rotate=balance"], |leader| leader != victim);
+    let other = cluster.register_led_by(&["rotate=load"], |leader| leader != victim);
     let mut nodes = cluster.addresses();
     nodes.sort_by_key(|(id, _)| *id != victim);
     let config = client_config(&nodes.into_iter().map(|(_, address)| address).collect::<Vec<_>>().join(","));

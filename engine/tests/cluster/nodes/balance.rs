@@ -103,7 +103,7 @@ fn six_nodes_in_three_racks_survive_the_loss_of_a_rack_under_load() {
     cluster.start_all_fresh();
     // The node that is asked may know of a voter before the controller has granted it a lease.
     cluster.ids().into_iter().for_each(|id| cluster.node(id).wait_ready());
-    let mut under_load = UnderLoad::start(cluster, &["segment_entries=2000", "rotate=balance"]);
+    let mut under_load = UnderLoad::start(cluster, &["segment_entries=2000", "rotate=load"]);
     let exposed =
         |cluster: &Cluster| balance(cluster, cluster.running()[0])["rack_exposed_segments"].as_u64().expect("a number");
     let open_racks = |cluster: &Cluster| {

@@ -108,7 +108,7 @@ fn a_large_corrupt_range_is_repaired_completely() {
 #[test]
 fn a_record_of_50_mb_is_replicated_repaired_and_fetched() {
     let mut cluster = start(3, &["--max-frame-bytes=50MB", "--max-segment-bytes=1MB"]);
-    cluster.register("t", &["rotate=balance"]);
+    cluster.register("t", &["rotate=load"]);
     let value = vec![b'x'; 49_999_000];
     let large = idempotent_batch(&[&value], (7, 0, 0));
     let mut client = KafkaClient::new(cluster.addresses(), "t");

@@ -38,7 +38,7 @@ fn store(cluster: &Cluster, through: u64, batch: &Bytes) {
 #[test]
 fn no_write_is_acknowledged_by_fewer_than_min_insync_replicas() {
     let mut cluster = start(3, &[]);
-    cluster.register("t", &["rotate=balance"]);
+    cluster.register("t", &["rotate=load"]);
     let idempotent = |sequence: i32| idempotent_batch(&[sequence.to_string()], (7, 0, sequence));
     store(&cluster, 1, &idempotent(0));
     set(&cluster, 1, "min.insync.replicas", "3");
@@ -67,7 +67,7 @@ fn no_write_is_acknowledged_by_fewer_than_min_insync_replicas() {
 #[test]
 fn every_node_rejects_only_the_oversized_record_of_a_pipeline() {
     let cluster = start(3, &[]);
-    cluster.register("t", &["rotate=balance"]);
+    cluster.register("t", &["rotate=load"]);
     set(&cluster, 1, "max.message.bytes", "4");
     for node in 1..=3 {
         let mut client = RawClient::connect(cluster.node(node).client_address().parse().unwrap());

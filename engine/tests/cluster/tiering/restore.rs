@@ -129,7 +129,7 @@ fn write_transactions(tiered: &Tiered) {
 
 /// Writes a compacted topic. Tiering is turned on last, because it uploads a compacted partition only once an hour.
 fn write_table(tiered: &Tiered) {
-    tiered.cluster.register("table", &["rotate=balance", &format!("segment_entries={SEGMENT_RECORDS}")]);
+    tiered.cluster.register("table", &["rotate=load", &format!("segment_entries={SEGMENT_RECORDS}")]);
     let mut client = KafkaClient::new(tiered.cluster.addresses(), "table");
     Table::default().write(20, |batch| eventually("the batch is stored", || client.produce(batch.clone())) as i64);
     tiered.set("table", "cleanup.policy=compact --config min.cleanable.dirty.ratio=0");

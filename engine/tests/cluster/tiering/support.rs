@@ -110,7 +110,7 @@ impl Tiered {
         // A size of its own keeps the segments from shrinking with the local retention.
         let size =
             (!settings.iter().any(|pair| pair.starts_with("segment_bytes="))).then_some("segment_bytes=64000000");
-        self.cluster.register(topic, &[&["rotate=balance", &entries], size.as_slice(), settings].concat());
+        self.cluster.register(topic, &[&["rotate=load", &entries], size.as_slice(), settings].concat());
         self.set(topic, "remote.storage.enable=true");
         Written {
             topic: topic.to_owned(),

@@ -63,7 +63,7 @@ fn delete_records(nodes: &[Running], upto: u64) -> usize {
 fn a_producer_survives_deleted_records_and_a_failover() {
     let dirs = [(); 3].map(|()| tempdir().expect("a directory"));
     let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
-    nodes[0].client().call_raw(b"REGISTER t rotate=balance").expect("registered");
+    nodes[0].client().call_raw(b"REGISTER t rotate=load").expect("registered");
     let next = RECORDS as i32 + 3;
     (0..next).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));
     for node in &nodes {
@@ -99,7 +99,7 @@ fn a_producer_survives_deleted_records_and_the_return_of_an_earlier_leader() {
 fn followers_preload_the_producer_state() {
     let dirs = [tempdir().expect("a directory"), tempdir().expect("a directory"), tempdir().expect("a directory")];
     let nodes = Running::start_cluster(&[dirs[0].path(), dirs[1].path(), dirs[2].path()]);
-    nodes[0].client().call_raw(b"REGISTER t rotate=balance").expect("registered");
+    nodes[0].client().call_raw(b"REGISTER t rotate=load").expect("registered");
     for number in 0..3 * RECORDS as i32 {
         eventually("a node leads", || nodes.iter().find_map(|node| produce(node, number)));
     }

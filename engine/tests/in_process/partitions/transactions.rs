@@ -213,7 +213,7 @@ fn transactions_span_segments_on_other_nodes() {
 
 #[test]
 fn a_new_leader_finds_the_open_transactions_after_a_failover() {
-    let mut cluster = Cluster::start(3, "rotate=balance");
+    let mut cluster = Cluster::start(3, "rotate=load");
     let batches = [(P, cluster.write(P, 1)), (Q, cluster.write(Q, 1))];
     cluster.end(P, 1, Decision::Commit);
     let leader = cluster.nodes.iter().position(|node| std::ptr::eq(node, cluster.leader().0));

@@ -50,7 +50,7 @@ fn read_partitions(node: &Running, state: &mut FetchState) -> Vec<(i32, Code)> {
         isolation: Isolation::ReadUncommitted,
         zero_copy: false,
         reader: Reader::KafkaConsumer,
-        distant: None,
+        referable: None,
         replies: node.broker().memory.replies.share(None),
         memory: ReplyMemory::default(),
         waited: Duration::ZERO,

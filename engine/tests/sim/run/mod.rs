@@ -65,6 +65,9 @@ const NOTES_SHOWN: usize = 80;
 /// Runs one seed and prints the result. Returns false if a guarantee was violated.
 pub fn one(seed: u64, options: &Options) -> bool {
     random::seed(seed);
+    if seed % 3 == 2 {
+        sim::pressure::falsify(seed);
+    }
     // SAFETY: a plain system call. Its signal ends this process.
     unsafe { libc::alarm(REAL_SECONDS_MAX) };
     trace::start(options.trace);

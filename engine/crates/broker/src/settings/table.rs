@@ -1,12 +1,12 @@
 //! The table of Kafka's topic settings. It drives validation, the reported values and `docs/topic-settings.md`.
 //!
-//! The names, types and bounds are those of Kafka 4.4.
+//! The names, types and bounds are those of Kafka 4.4. Only [`ROTATION`] is unknown to Kafka.
 
 use std::str::FromStr;
 
-use walrus_common::types::Durability;
+use walrus_common::types::{Durability, Rotation};
 use walrus_config::{CLIENT_FRAME_BYTES_MAX, Config};
-use walrus_metadata::state::{REPLICATION_FACTOR, SEGMENT_BYTES, TopicConfig};
+use walrus_metadata::state::{REPLICATION_FACTOR, ROTATION, SEGMENT_BYTES, TopicConfig};
 
 use super::kind::Kind;
 use super::{Defaults, Source};
@@ -113,6 +113,15 @@ pub(super) static SETTINGS: &[Setting] = &[
              most 7 days with `compact`, and an hour with tiering.",
         )
         .derive(|topic, _| Some((topic.effective_segment_ms()?.to_string(), Source::Default))),
+    setting(ROTATION, "", Kind::Word(&["load", "always", "never"]), "load")
+        .effect("When a partition moves: under pressure, also at every rollover, or only if a node fails or leaves.")
+        // Tools copy the settings whose source is the topic, and Kafka would reject this one. `always` does not count
+        // as one of them, because it is a default of `REGISTER`.
+        .derive(|topic, _| match topic.rotation {
+            Rotation::Never => registered(Some(topic.rotation)),
+            rotation => Some((rotation.to_string(), Source::Default)),
+        })
+        .only_per_topic(),
     setting("min.insync.replicas", "min.insync.replicas", int(1), "2")
         .effect("Replicas that must store an `acks=all` write. A majority always must.")
         .derive(|topic, defaults| {

@@ -3,7 +3,7 @@ use walrus_metadata::state::Compaction;
 use super::*;
 
 fn new_topic() -> TopicConfig {
-    topics::config_of(&Config::default(), TopicSettings::default())
+    topics::config_of(&Config::default(), TopicSettings { partitions: Some(2), ..TopicSettings::default() })
 }
 
 fn of(node: &Config) -> Defaults<'_> {
@@ -190,4 +190,17 @@ fn synonyms_are_listed_in_order_of_precedence() {
         ("log.segment.bytes", "1073741824", Source::Default),
     ];
     assert_eq!(synonyms, expected);
+}
+
+#[test]
+fn rotation_can_change_and_a_reset_restores_that_of_the_new_topic() {
+    let fixed = with(&[("walrus.rotation", "never")]);
+    assert_eq!(fixed.effective().rotation.to_string(), "never");
+    assert!(changed(fixed.clone(), "walrus.rotation", Operation::Set, "often").is_err());
+
+    let reset = changed(fixed, "walrus.rotation", Operation::Delete, "").expect("is valid");
+    assert_eq!(reported(&reset, "walrus.rotation"), ("load".to_owned(), Source::Default));
+
+    let registered = topics::config_of(&Config::default(), TopicSettings::default());
+    assert_eq!(reported(&registered, "walrus.rotation"), ("always".to_owned(), Source::Default));
 }

@@ -61,6 +61,8 @@ impl Status {
             unreadable_replicas: log.unreadable_replicas().len() as u64,
             failing,
             stored_bytes: log.partitions().all().iter().filter_map(|partition| log.stored_bytes(partition)).sum(),
+            pressure: log.store().health().pressure(),
+            handovers: log.balance_progress().handovers,
         }
     }
 
@@ -206,7 +208,7 @@ fn balance_metrics(broker: &Broker) -> BalanceMetrics {
             disk: balance.disks.get(node).copied().unwrap_or_default(),
         };
         BalanceMetrics {
-            handovers: balance.handovers,
+            handovers: balance.handovers.values().sum(),
             balanced_checks: balance.balanced_checks,
             delay_ms: broker.context.config.balance_delay_ms,
             moves_disabled: broker.context.config.balance_bytes_per_second == 0,

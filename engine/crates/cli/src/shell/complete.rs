@@ -21,10 +21,11 @@ use crate::output::Output;
 use crate::session::Session;
 
 /// The settings of `REGISTER`, with their help texts.
-pub(crate) const SETTINGS: [(&str, &str); 11] = [
+pub(crate) const SETTINGS: [(&str, &str); 12] = [
     ("partitions=", "number of partitions"),
     ("rotate=always", "change the leader with every segment"),
-    ("rotate=balance", "change the leader only to balance load"),
+    ("rotate=load", "move to other nodes under pressure"),
+    ("rotate=never", "move only when a node fails or leaves"),
     ("replicas=", "replication factor"),
     ("durability=page-cache", "acknowledge once written to the page cache"),
     ("durability=synced", "acknowledge after fsync"),

@@ -14,7 +14,7 @@ pub(crate) enum VerbCommand {
     Register {
         /// Topic name, using the characters A-Z a-z 0-9 . _ -
         topic: String,
-        /// Topic settings: partitions, rotate (always, balance), replicas, durability (page-cache, synced), acks
+        /// Topic settings: partitions, rotate (load, always, never), replicas, durability (page-cache, synced), acks
         /// (quorum, all), `segment_entries`, `segment_bytes`, `retention_bytes`, `retention_ms`
         #[arg(value_name = "KEY=VALUE")]
         settings: Vec<String>,

@@ -28,7 +28,7 @@ fn settings() -> impl Strategy<Value = TopicSettings> {
     (words, number(), number(), number(), number()).prop_map(
         |((replicas, durability, acks), segment_entries, segment_bytes, retention_bytes, retention_ms)| TopicSettings {
             partitions: replicas,
-            rotation: acks.map(|_| Rotation::Balance),
+            rotation: acks.map(|_| Rotation::Load),
             replicas,
             durability,
             acks,

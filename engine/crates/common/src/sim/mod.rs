@@ -16,6 +16,7 @@ pub mod disk_latency;
 pub mod fence_check;
 pub mod link_faults;
 pub(crate) mod net;
+pub mod pressure;
 pub mod random;
 pub mod steps;
 pub mod trace;

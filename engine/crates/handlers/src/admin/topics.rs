@@ -43,7 +43,7 @@ fn topic_settings(wanted: &CreatableTopic<'_>, broker: &Broker) -> Result<TopicS
         return Err((Code::InvalidPartitions, format!("a topic must have 1 to {PARTITIONS_MAX} partitions")));
     }
     let replicas = replication_factor(wanted)?;
-    let rotation = Some(Rotation::Balance);
+    let rotation = Some(Rotation::Load);
     Ok(TopicSettings { partitions: Some(partitions), rotation, replicas, ..TopicSettings::default() })
 }
 

@@ -2,15 +2,15 @@
 //!
 //! ```text
 //!  Raft leader                                    leader of a partition
-//!   │── Report, to every usable node ────────────▶│ high watermarks of the written partitions
+//!   │── Report, to every usable node ────────────▶│ whether it is stopping
 //!   │   plan, once the nodes have been stable     │
 //!   │── HandOver ────────────────────────────────▶│ an ordinary rollover that names the next leader
 //! ```
 //! The plan comes from [`walrus_metadata::balance`]. No state is persisted, and safety depends on none of it: a late or
 //! repeated request names a segment that is no longer open, and the controller still checks the next leader's lease.
 
-mod load;
 pub(crate) mod pacing;
+pub mod rotation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,6 @@ use walrus_partitions::rpc::call;
 use walrus_partitions::rpc::messages::{ReplicaReport, ReplicaRequest, ReplicaResponse};
 use walrus_partitions::{Log, in_sync, rollover};
 
-use self::load::Loads;
 use self::pacing::{Backoff, Basis, Stability};
 
 /// Maximum number of handovers per request. Their writers all wait until the last of the new segments is open.
@@ -37,11 +36,10 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The state that the Raft leader keeps between rounds.
 #[derive(Default)]
 struct Balancer {
-    loads: Loads,
     stability: Stability,
     backoff: Backoff,
-    /// A whole plan has been carried out since the nodes last changed.
-    has_caught_up: bool,
+    /// The usable nodes for which a whole plan has been carried out, unless they have changed since.
+    evened: Option<BTreeMap<NodeId, u64>>,
     /// What the last plan was based on and when it was made, if it had nothing to do.
     balanced: Option<(Basis, Instant)>,
 }
@@ -98,12 +96,8 @@ fn warn_of_critical_rack(log: &Log, known: &mut Option<String>) {
 }
 
 /// Sends a [`ReplicaRequest::BriefReport`] to the nodes.
-pub(crate) async fn brief_reports(
-    log: &Arc<Log>,
-    nodes: BTreeSet<NodeId>,
-    load: bool,
-) -> SmallMap<NodeId, ReplicaReport> {
-    in_sync::reports(log, nodes, &ReplicaRequest::BriefReport { load }, log.context().scaled(REPORT_TIMEOUT)).await
+pub(crate) async fn brief_reports(log: &Arc<Log>, nodes: BTreeSet<NodeId>) -> SmallMap<NodeId, ReplicaReport> {
+    in_sync::reports(log, nodes, &ReplicaRequest::BriefReport, log.context().scaled(REPORT_TIMEOUT)).await
 }
 
 /// Returns `nodes` if the same processes have reported and none of them is stopping.
@@ -120,12 +114,10 @@ pub(crate) fn all_running(
 impl Balancer {
     async fn round(&mut self, log: &Arc<Log>, leases: &Leases) -> JobResult {
         let nodes = log.context().metadata.view(|state| leases.usable(state));
-        let reports = brief_reports(log, nodes.keys().copied().collect_ordered(), true).await;
+        let reports = brief_reports(log, nodes.keys().copied().collect_ordered()).await;
         let now = Instant::now();
         let interval = pacing::interval(&log.context().config);
-        log.context()
-            .metadata
-            .view(|state| self.loads.observe(state, reports.values().flat_map(|report| &report.led), now));
+        self.evened.take_if(|evened| *evened != nodes);
 
         // On a slow disk, a handover would pause its partition for several long fsyncs. A node that has given up its
         // lease takes no part, and must not keep the others from balancing.
@@ -134,7 +126,6 @@ impl Balancer {
             < Duration::from_millis(log.context().config.balance_delay_ms)
         {
             self.backoff = Backoff::default();
-            self.has_caught_up = false;
             self.balanced = None;
             return Ok(Outcome::Postponed);
         }
@@ -142,12 +133,17 @@ impl Balancer {
             return Ok(Outcome::Postponed);
         }
 
-        let basis = log.context().metadata.view(|state| Basis::new(state, nodes, self.loads.busy()));
+        let basis = log.context().metadata.view(|state| Basis::new(state, nodes.clone()));
         // Count this round as a balanced check only if it considers every node. `cluster rebalance` waits for that
         // count. If a node that has just joined were left out, the command would report success although that node
         // leads nothing.
         let checks = u64::from(log.context().metadata.view(|state| leases.covers_all_nodes(state)));
         let count_check = || log.balance().update(|progress| progress.balanced_checks += checks);
+        // Rotation by load leaves the numbers uneven on purpose. Evening them out would bring the pressure back.
+        if self.evened.is_some() && log.balance().progress().has_rotated {
+            count_check();
+            return Ok(Outcome::Done);
+        }
         match &self.balanced {
             Some((known, _)) if *known == basis => {
                 count_check();
@@ -157,10 +153,8 @@ impl Balancer {
             _ => {}
         }
 
-        let plan = log
-            .context()
-            .metadata
-            .view(|state| plan_handovers(state, leases, |id| self.loads.of(id), !self.has_caught_up));
+        let plan = log.context().metadata.view(|state| plan_handovers(state, leases, self.evened.is_none()));
+        log.balance().update(|progress| progress.has_rotated = false);
         let partitions: usize = plan.handovers.values().map(Vec::len).sum();
         self.balanced = (partitions == 0).then_some((basis, now));
         if partitions > 0 {
@@ -173,7 +167,7 @@ impl Balancer {
             return Err("a node has not handed over its partitions; the log names it".into());
         }
         if !plan.is_partial {
-            self.has_caught_up = true;
+            self.evened = Some(nodes);
             if partitions > 0 {
                 self.backoff.start(interval, now);
             }
@@ -204,13 +198,17 @@ async fn serve(log: &Arc<Log>) {
         if log.context().shutdown.is_leaving() || !log.context().lease.is_valid() {
             continue;
         }
-        let still_open = |Handover { segment, to }| {
-            let partition = log.partitions().by_id(segment.uid.partition_id)?;
-            (partition.is_led_here() && partition.last_at() == segment).then_some((partition, to))
-        };
-        let partitions: Vec<_> = handovers.into_iter().filter_map(still_open).collect();
-        log.balance().update(|progress| progress.handovers += partitions.len() as u64);
-        rollover::hand_over_to(log, partitions).await;
+        let mut partitions = Vec::new();
+        for handover in handovers {
+            if let Some(partition) = log.partitions().by_id(handover.segment.uid.partition_id)
+                && partition.is_led_here()
+                && partition.last_at() == handover.segment
+            {
+                log.balance().update(|progress| *progress.handovers.entry(handover.cause).or_default() += 1);
+                partitions.push((partition, log.context().metadata.view(|state| handover.placement(state))));
+            }
+        }
+        rollover::hand_over_as(log, partitions).await;
         // The caller may have timed out.
         let _ = confirm.send(());
     }

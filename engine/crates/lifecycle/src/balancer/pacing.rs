@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walrus_common::types::{NodeId, PartitionId};
+use walrus_common::types::NodeId;
 use walrus_config::Config;
 use walrus_metadata::state::{PartitionsVersion, State};
 
@@ -27,12 +27,11 @@ pub(super) struct Basis {
     version: PartitionsVersion,
     partitions: usize,
     usable_nodes: BTreeMap<NodeId, u64>,
-    loads: BTreeMap<PartitionId, u64>,
 }
 
 impl Basis {
-    pub(super) fn new(state: &State, usable_nodes: BTreeMap<NodeId, u64>, loads: BTreeMap<PartitionId, u64>) -> Self {
-        Basis { version: state.partitions.version(), partitions: state.partitions.len(), usable_nodes, loads }
+    pub(super) fn new(state: &State, usable_nodes: BTreeMap<NodeId, u64>) -> Self {
+        Basis { version: state.partitions.version(), partitions: state.partitions.len(), usable_nodes }
     }
 
     /// Returns the pause after a plan that had nothing to do.
@@ -56,8 +55,8 @@ impl Stability {
     }
 }
 
-/// Doubles the pause after each plan. The planner cannot oscillate by itself, but a load that keeps shifting can undo
-/// its work, and so can a node with a slow disk that hands its partitions back.
+/// Doubles the pause after each plan. The planner cannot oscillate by itself, but a node with a slow disk can undo its
+/// work by handing its partitions back.
 #[derive(Default)]
 pub(super) struct Backoff {
     /// When the last plan was carried out, and the pause after it in intervals.

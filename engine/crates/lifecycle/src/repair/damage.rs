@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use walrus_common::collections::CollectOrdered;
 use walrus_common::platform::exec;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{HandoverCause, SegmentUid};
 use walrus_context::jobs::{JobError, JobKind, JobResult, Outcome, Subject};
 use walrus_metadata::balance::Handover;
 use walrus_metadata::state::{SegmentAt, SegmentInfo};
@@ -86,7 +86,8 @@ async fn examine(repairs: &Repairs, segment: &Segment, info: &SegmentInfo, index
 /// Asks the leader of an open segment to roll it over. If that fails, the next attempt asks again.
 async fn seal(repairs: &Repairs, uid: SegmentUid, info: &SegmentInfo) {
     if !info.is_sealed() {
-        let handover = Handover { segment: SegmentAt { uid, epoch: info.epoch }, to: info.leader };
+        let segment = SegmentAt { uid, epoch: info.epoch };
+        let handover = Handover { segment, to: vec![info.leader], cause: HandoverCause::Repair };
         balancer::request(&repairs.log, [(info.leader, vec![handover])].collect_ordered()).await;
     }
 }

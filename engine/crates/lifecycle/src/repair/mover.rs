@@ -127,7 +127,8 @@ impl MoveJob {
         self.planned = Some((Instant::now(), commands));
     }
 
-    /// Returns true if there are moves, all members have been running for long enough, and none is catching up.
+    /// Returns true if there are moves, all members have been running for long enough, none is catching up, and this
+    /// node's writers leave room.
     async fn check_cluster(&mut self, log: &Arc<Log>) -> bool {
         let is_idle = self.moves.planned.lock().is_empty() && !log.context().jobs.is_busy(JobKind::Move);
         if self.moves.limits.is_none() || is_idle {
@@ -143,11 +144,18 @@ impl MoveJob {
             .view(|state| state.nodes.iter().map(|(id, node)| (*id, node.incarnation_id)).collect_ordered());
         // Do not ask the nodes that have failed recently. The running moves would go on until their timeouts.
         let asked = nodes.keys().copied().filter(|node_id| !log.liveness().failed_recently(*node_id)).collect_ordered();
-        let reports = brief_reports(log, asked, false).await;
+        let reports = brief_reports(log, asked).await;
         let running = all_running(nodes, &reports);
         if running.is_none() {
             self.report_obstacle("a node is down");
         }
+        // Under a load that saturates the disks, the pressure comes and goes. It therefore restarts the whole delay. Only
+        // this node's counts, or one slow disk would stop all moves for good.
+        let is_saturated = log.store().health().backlog_pressure().is_high();
+        if is_saturated {
+            self.report_obstacle("the writers need all of its disk's speed");
+        }
+        let running = running.filter(|_| !is_saturated);
         let delay = Duration::from_millis(log.context().config.balance_delay_ms) * DELAY_FACTOR;
         if self.stability.observe(running, Instant::now()) < delay {
             return false;

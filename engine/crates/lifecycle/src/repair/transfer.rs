@@ -17,7 +17,7 @@ use walrus_partitions::partition::Partition;
 use walrus_partitions::rpc::call;
 use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use walrus_partitions::{Log, throttle};
-use walrus_store::{BatchError, Segment, StoreError};
+use walrus_store::{BatchError, Role, Segment, StoreError};
 
 use super::limits::{FETCH_BYTES, Limits};
 use super::{Kind, Repair};
@@ -109,7 +109,7 @@ async fn give_up(
 }
 
 /// Fetches and stores the batches that follow the end of the local replica, up to [`FETCH_BYTES`]. Stores nothing if a
-/// replication throttle refuses the fetch, so that a throttled move still ends its slice on time.
+/// replication throttle refuses the fetch or the disk is saturated, so that a move still ends its slice on time.
 pub(super) async fn pull_next(
     log: &Arc<Log>,
     limits: &Limits,
@@ -117,6 +117,13 @@ pub(super) async fn pull_next(
     segment: &Segment,
     repair: &Repair,
 ) -> io::Result<()> {
+    // A copy shares the disk like any other writer. If it pushed the backlog past the limit, the others would get no
+    // allowance until it ended, and the kernel would write everything at once, ahead of Raft's fsyncs.
+    if segment.is_throttled(Role::Leader) {
+        log.store().wait_for_writeback().await;
+        return Ok(());
+    }
+
     let Fetched::Batches { bytes, .. } = fetch(log, partition, &repair.info, segment.local_end()).await? else {
         return wait_for_throttle(log, repair.uid()).await;
     };

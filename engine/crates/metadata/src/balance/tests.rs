@@ -5,14 +5,14 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::state::fixtures::{cluster_in_racks, create_topic};
-use crate::state::{Closing, Command, Placement};
+use crate::state::{Closing, Command};
 
-fn leases(state: &State, live: &[u64]) -> Leases {
+pub(super) fn leases(state: &State, live: &[u64]) -> Leases {
     let live = live.iter().map(|id| (NodeId(*id), state.nodes[&NodeId(*id)].incarnation_id)).collect();
-    Leases { live, full: BTreeSet::new() }
+    Leases { live, ..Leases::default() }
 }
 
-fn commit(state: &mut State, leases: &Leases, mut command: Command) {
+pub(super) fn commit(state: &mut State, leases: &Leases, mut command: Command) {
     placement::fill_in(&mut command, state, &leases.live, &leases.full, 0, &mut None).expect("is placed");
     state.apply(&command);
 }
@@ -29,14 +29,16 @@ fn create(state: &mut State, live: &[u64], name: &str, partitions: u32, rotation
 /// Carries out one plan, and returns its number of handovers.
 fn balance(state: &mut State, live: &[u64], with_rotating: bool) -> usize {
     let leases = leases(state, live);
-    let closing = |Handover { segment, to }| Closing {
-        next: Placement { leader: to, ..Placement::default() },
-        ..Closing::new(segment, 0, 0)
-    };
-    let plan = plan_handovers(state, &leases, |_| 0, with_rotating);
+    let plan = plan_handovers(state, &leases, with_rotating);
+    carry_out(state, &leases, plan, 0)
+}
+
+/// Seals each segment of the plan with this many `records`. An empty one leaves the chain.
+pub(super) fn carry_out(state: &mut State, leases: &Leases, plan: Plan, records: u64) -> usize {
+    let closing = |it: Handover| Closing { next: it.placement(state), ..Closing::new(it.segment, records, records) };
     let closings: Vec<Closing> = plan.handovers.into_iter().flat_map(|(_, handovers)| handovers).map(closing).collect();
     let count = closings.len();
-    commit(state, &leases, Command::SealAndOpen { closings, at_ms: 0 });
+    commit(state, leases, Command::SealAndOpen { closings, at_ms: 0 });
     count
 }
 
@@ -53,7 +55,7 @@ fn shares(state: &State) -> Vec<(usize, usize)> {
 #[test]
 fn a_new_node_gets_its_share_of_leaders_and_followers() {
     let mut state = cluster_in_racks(&[""; 4]);
-    create(&mut state, &[1, 2, 3], "t", 24, Rotation::Balance);
+    create(&mut state, &[1, 2, 3], "t", 24, Rotation::Load);
     assert_eq!(balance(&mut state, &[1, 2, 3], true), 0);
     balance(&mut state, &[1, 2, 3, 4], true);
     assert_eq!(shares(&state), [(6, 18); 4]);
@@ -62,7 +64,7 @@ fn a_new_node_gets_its_share_of_leaders_and_followers() {
 #[test]
 fn a_follower_that_is_down_is_kept_if_no_node_can_replace_it() {
     let mut state = cluster_in_racks(&[""; 3]);
-    create(&mut state, &[1, 2, 3], "t", 6, Rotation::Balance);
+    create(&mut state, &[1, 2, 3], "t", 6, Rotation::Load);
     assert_eq!(balance(&mut state, &[1, 2], true), 0);
 }
 
@@ -77,10 +79,20 @@ fn rotating_partitions_change_leaders_only_on_request() {
 }
 
 #[test]
+fn a_topic_that_never_rotates_takes_a_new_node_only_for_a_missing_rack() {
+    for (rack, stored) in [("a", 0), ("c", 6)] {
+        let mut state = cluster_in_racks(&["a", "a", "b", rack]);
+        create(&mut state, &[1, 2, 3], "t", 6, Rotation::Never);
+        balance(&mut state, &[1, 2, 3, 4], true);
+        assert_eq!(shares(&state)[3], (0, stored));
+    }
+}
+
+#[test]
 fn a_large_imbalance_takes_several_plans() {
     let mut state = cluster_in_racks(&[""; 3]);
-    create(&mut state, &[1, 2], "t", 3 * STEPS_MAX as u32 + 3, Rotation::Balance);
-    assert!(plan_handovers(&state, &leases(&state, &[1, 2, 3]), |_| 0, true).is_partial);
+    create(&mut state, &[1, 2], "t", 3 * STEPS_MAX as u32 + 3, Rotation::Load);
+    assert!(plan_handovers(&state, &leases(&state, &[1, 2, 3]), true).is_partial);
     assert_eq!(balance(&mut state, &[1, 2, 3], true), STEPS_MAX);
 }
 
@@ -89,7 +101,7 @@ proptest! {
     fn after_a_rack_returns_one_plan_restores_the_spread_and_the_next_is_empty(topics in vec(1..15_u32, 1..5)) {
         let (mut state, all) = (cluster_in_racks(&["a", "a", "b", "b", "c", "c"]), [1, 2, 3, 4, 5, 6]);
         for (number, partitions) in topics.into_iter().enumerate() {
-            create(&mut state, &all[..4], &format!("t{number}"), partitions, Rotation::Balance);
+            create(&mut state, &all[..4], &format!("t{number}"), partitions, Rotation::Load);
         }
         prop_assert_eq!(state.rack_exposed_segments(), state.partitions.len());
         balance(&mut state, &all, true);

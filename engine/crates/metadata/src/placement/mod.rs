@@ -51,8 +51,8 @@ pub fn fill_in(
             let partitions = config.partitions.max(1) as usize;
             let mut in_turn =
                 assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &placer.leaders, turn, partitions);
-            *placement = placer.place(in_turn.next().unwrap_or_default())?;
-            *others = in_turn.map(|leader| placer.place(leader)).collect::<Result<_, _>>()?;
+            *placement = placer.place(in_turn.next().unwrap_or_default(), &[])?;
+            *others = in_turn.map(|leader| placer.place(leader, &[])).collect::<Result<_, _>>()?;
         }
         Command::AddPartitions { name, partitions, placements, .. } => {
             let Some(topic) = state.topics.get(name) else { return Ok(()) };
@@ -69,7 +69,7 @@ pub fn fill_in(
             let added = partitions.saturating_sub(topic.config.partitions) as usize;
             let in_turn =
                 assign_round_robin(led.get_or_insert_with(|| leader_counts(state)), &placer.leaders, turn, added);
-            *placements = in_turn.map(|leader| placer.place(leader)).collect::<Result<_, _>>()?;
+            *placements = in_turn.map(|leader| placer.place(leader, &[])).collect::<Result<_, _>>()?;
         }
         Command::SealAndOpen { closings, .. } => place_successors(closings, state, live, full, led)?,
         Command::BeginSeal { segments, recoverers } => {
@@ -107,15 +107,21 @@ fn place_successors(
         // A leader that is stopping, has failed or is stuck must not lead the next segment.
         let may_stay = !closing.hands_over && last.phase == Phase::Open;
         let requested = Some(closing.next.leader).filter(|node_id| may_stay && leaders.contains(node_id));
-        let next = match config.rotation {
+        let next = match config.effective_rotation() {
             _ if requested.is_some() => requested,
-            Rotation::Balance if may_stay && leaders.contains(&last.leader) => Some(last.leader),
+            Rotation::Load | Rotation::Never if may_stay && leaders.contains(&last.leader) => Some(last.leader),
             Rotation::Always if is_alone => next_leader(leaders, last.leader),
             // Spread partitions that move together over several nodes.
             _ => another_leader(led.get_or_insert_with(|| leader_counts(state)), leaders, last.leader),
         };
 
-        closing.next = placer.place(next.unwrap_or_default())?;
+        // A leader that stays keeps its followers. The ring would bring back those that were replaced under pressure.
+        let followers: &[Replica] = match &closing.next.replicas[..] {
+            named @ [_, _, ..] if requested.is_some() => named,
+            _ if next == Some(last.leader) => &last.replicas,
+            _ => &[],
+        };
+        closing.next = placer.place(next.unwrap_or_default(), followers)?;
     }
     Ok(())
 }
@@ -211,10 +217,17 @@ fn write_quorum(replica_count: usize) -> usize {
     replica_count / 2 + 1
 }
 
-/// Returns the replicas that a new segment with this leader would get, or none if it could not be placed.
-pub(crate) fn next_replicas(state: &State, leases: &Leases, replication_factor: u32, leader: NodeId) -> Vec<Replica> {
+/// Returns the replicas that a new segment with this leader and these `preferred` followers would get, or none if it
+/// could not be placed.
+pub(crate) fn next_replicas(
+    state: &State,
+    leases: &Leases,
+    replication_factor: u32,
+    leader: NodeId,
+    preferred: &[Replica],
+) -> Vec<Replica> {
     let placer = Placer::new(state, &leases.live, &leases.full, replication_factor);
-    placer.place(leader).map(|placement| placement.replicas).unwrap_or_default()
+    placer.place(leader, preferred).map(|placement| placement.replicas).unwrap_or_default()
 }
 
 /// Places the segments of one replication factor. One command may place a thousand segments, so the candidates and the
@@ -235,11 +248,11 @@ impl<'a> Placer<'a> {
         Placer { state, live, leaders, ring, replica_count: replica_count(state, replication_factor) }
     }
 
-    /// Builds a replica set from `leader` and the live nodes that follow it in the [`ring`], up to the replication
-    /// factor. Fails if they are fewer than the write quorum.
-    fn place(&self, leader: NodeId) -> Result<Placement, PlacementError> {
+    /// Builds a replica set from `leader`, the `preferred` followers and the next nodes in the [`ring`], up to the
+    /// replication factor. Fails if fewer than the write quorum are live.
+    fn place(&self, leader: NodeId, preferred: &[Replica]) -> Result<Placement, PlacementError> {
         let write_quorum = write_quorum(self.replica_count);
-        let replicas = self.ring.replicas(self.state, leader, self.replica_count);
+        let replicas = self.ring.replicas(self.state, leader, preferred, self.replica_count);
         match self.live.get(&leader) {
             Some(leader_incarnation) if replicas.len() >= write_quorum => Ok(Placement {
                 leader,

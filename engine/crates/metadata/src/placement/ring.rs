@@ -28,10 +28,17 @@ impl Ring {
     }
 
     /// Returns up to `count` replicas, starting with `leader`. Each is the next node in the ring whose rack has the
-    /// fewest replicas so far, so a rack gets a second one only if too few racks are live.
-    pub(super) fn replicas(&self, state: &State, leader: NodeId, count: usize) -> Vec<Replica> {
+    /// fewest replicas so far, so a rack gets a second one only if too few racks are live. The `preferred` nodes count as
+    /// the first after the leader.
+    pub(super) fn replicas(&self, state: &State, leader: NodeId, preferred: &[Replica], count: usize) -> Vec<Replica> {
         let mut ring = self.0.clone();
         ring.rotate_left(self.0.iter().position(|(node_id, _)| *node_id == leader).unwrap_or(0));
+        for replica in preferred.iter().rev() {
+            if let Some(at @ 1..) = ring.iter().position(|(node_id, _)| *node_id == replica.node_id) {
+                ring[1..=at].rotate_right(1);
+            }
+        }
+
         let mut in_rack = vec![0; ring.len()];
         let mut replicas = Vec::new();
         while replicas.len() < count
@@ -55,7 +62,7 @@ mod tests {
     fn chosen(racks: &[&str], live: &[u64], leader: u64, count: usize) -> Vec<u64> {
         let live = live.iter().map(|node_id| (NodeId(*node_id), 0)).collect();
         let state = cluster_in_racks(racks);
-        let replicas = Ring::new(&state, &live).replicas(&state, NodeId(leader), count);
+        let replicas = Ring::new(&state, &live).replicas(&state, NodeId(leader), &[], count);
         replicas.iter().map(|replica| replica.node_id.0).collect()
     }
 

@@ -155,7 +155,7 @@ fn partitions_are_assigned_round_robin_and_keep_their_leaders() {
     let mut state = state(3);
     let mut create = create(3);
     if let Command::CreateTopic { config, .. } = &mut create {
-        (config.partitions, config.rotation) = (7, Rotation::Balance);
+        (config.partitions, config.rotation) = (7, Rotation::Load);
     }
     fill_in(&mut create, &state, &live(&[1, 2, 3]), &BTreeSet::new(), 1).expect("is placed");
     state.apply(&create);
@@ -218,7 +218,7 @@ fn segments_that_end_together_do_not_all_go_to_the_node_that_leads_the_fewest() 
     let mut state = state(4);
     let mut create = create(3);
     if let Command::CreateTopic { config, .. } = &mut create {
-        (config.partitions, config.rotation) = (30, Rotation::Balance);
+        (config.partitions, config.rotation) = (30, Rotation::Load);
     }
     fill_in(&mut create, &state, &live(&[1, 2]), &BTreeSet::new(), 0).expect("is placed");
     state.apply(&create);

@@ -57,7 +57,7 @@ pub struct Closing {
     /// After a recovery, the replicas known to hold all `count` records. They become the segment's replica set. `None`
     /// keeps the current set.
     pub holders: Option<Vec<Replica>>,
-    /// Placement of the next segment. A proposer may name its leader, which the Raft leader accepts if it is live.
+    /// Placement of the next segment. A proposer may name its nodes, which the Raft leader accepts if they are live.
     pub next: Placement,
     /// Cursors that moved since they were last committed.
     pub cursors: Vec<CursorMove>,

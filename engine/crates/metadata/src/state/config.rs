@@ -20,6 +20,9 @@ pub const SEGMENT_BYTES: &str = "segment.bytes";
 /// The name under which `IncrementalAlterConfigs` changes [`TopicConfig::owner`].
 pub const OWNER: &str = "walrus.owner";
 
+/// The topic setting that overrides [`TopicConfig::rotation`].
+pub const ROTATION: &str = "walrus.rotation";
+
 /// Retention deletes whole segments. Unless a topic chooses their size and age, it has at least this many.
 const SEGMENTS_KEPT_MIN: u64 = 8;
 /// Compaction never reaches the open segment. Unless a topic chooses an age, that rolls over after a week, as in Kafka.
@@ -33,7 +36,7 @@ const TIERED_SEGMENT_MS: u64 = 3_600_000;
 pub struct TopicConfig {
     /// Number of partitions.
     pub partitions: u32,
-    /// How the leader of a partition's next segment is chosen.
+    /// The rotation with which the topic was created. See [`TopicConfig::effective_rotation`].
     pub rotation: Rotation,
     /// True if the cleanup policy lacks `delete`, so that the retention limits do not apply. Whether it has `compact`
     /// is a separate matter; see [`TopicConfig::compaction`].
@@ -203,6 +206,11 @@ impl TopicConfig {
         self.mirror.as_ref().is_some_and(|mirror| !mirror.promoted)
     }
 
+    /// Returns when the topic's partitions move.
+    pub fn effective_rotation(&self) -> Rotation {
+        self.parsed(ROTATION).unwrap_or(self.rotation)
+    }
+
     /// Returns the durability of new segments.
     pub fn effective_durability(&self) -> Durability {
         if self.flush || self.is_mirror() { Durability::Synced } else { self.durability }
@@ -310,6 +318,7 @@ impl TopicConfig {
     #[must_use]
     pub fn effective(&self) -> TopicConfig {
         TopicConfig {
+            rotation: self.effective_rotation(),
             durability: self.effective_durability(),
             segment_bytes: self.effective_segment_bytes(),
             ..self.clone()

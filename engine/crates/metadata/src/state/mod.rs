@@ -45,7 +45,7 @@ use walrus_security::access::Access;
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionState, CompactionStep};
-pub use self::config::{AppendRules, Compaction, Mirror, OWNER, SEGMENT_BYTES, Tiering, TopicConfig};
+pub use self::config::{AppendRules, Compaction, Mirror, OWNER, ROTATION, SEGMENT_BYTES, Tiering, TopicConfig};
 pub use self::cursors::CursorInfo;
 pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};

@@ -102,6 +102,12 @@ impl SegmentInfo {
         self.max_time_ms.unwrap_or(i64::MAX)
     }
 
+    /// Returns the nodes of an open segment, starting with its leader.
+    pub fn leader_and_followers(&self) -> Vec<NodeId> {
+        let followers = self.replicas.iter().map(|replica| replica.node_id).filter(|node_id| *node_id != self.leader);
+        std::iter::once(self.leader).chain(followers).collect()
+    }
+
     pub fn is_sealed(&self) -> bool {
         matches!(self.phase, Phase::Sealed { .. })
     }

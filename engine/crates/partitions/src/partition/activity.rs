@@ -90,7 +90,7 @@ impl Activity {
     }
 
     /// Removes a deleted partition from all lists, and sets all its bits so that it is never listed again. Otherwise it
-    /// could stay in a list forever: in a cluster of one node, no task takes the list of [`Watcher::Load`].
+    /// could stay in a list forever: in a cluster without pressure, no task takes the list of [`Watcher::Load`].
     pub(super) fn close(&self) {
         let mut lists = self.all.0.lock();
         self.listed.store(u8::MAX, Ordering::Relaxed);

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::Partition;
 
-/// Postpones a partition's rollover by age, until it is dropped.
+/// Postpones a partition's rollover by age or for pressure, until it is dropped.
 ///
 /// A pass claims the partition and then lists its producers, which only the leader can do. If the age limit is shorter
 /// than that takes, leadership would move on before every listing, and no pass would ever get further. Safety does not

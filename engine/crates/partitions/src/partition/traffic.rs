@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Traffic {
     records: AtomicU64,
     bytes: AtomicU64,
+    /// The value of `bytes` at the last call of [`Traffic::take_recent_bytes`].
+    taken_bytes: AtomicU64,
 }
 
 impl Traffic {
@@ -23,6 +25,12 @@ impl Traffic {
     /// Returns the number of records so far.
     pub fn records(&self) -> u64 {
         self.records.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of bytes since the previous call.
+    pub(crate) fn take_recent_bytes(&self) -> u64 {
+        let bytes = self.bytes();
+        bytes.saturating_sub(self.taken_bytes.swap(bytes, Ordering::Relaxed))
     }
 
     /// Returns the number of bytes so far.

@@ -3,6 +3,8 @@
 use tokio::sync::Semaphore;
 use walrus_context::memory::decompression::Decoders;
 
+use super::relayed::RelayedReads;
+
 /// Maximum number of reads from this node's disk whose results have not been handed to their callers yet.
 const LOCAL_MAX: usize = 64;
 /// Maximum number of those reads that belong to a backfill. Each keeps a core or the device busy, so more of them would
@@ -18,6 +20,7 @@ pub(crate) struct ReadBudget {
     pub(super) local: Semaphore,
     pub(super) backfills: Semaphore,
     pub(super) remote: Semaphore,
+    pub(super) relayed: RelayedReads,
 }
 
 impl Default for ReadBudget {
@@ -27,6 +30,7 @@ impl Default for ReadBudget {
             local: Semaphore::new(LOCAL_MAX),
             backfills: Semaphore::new(BACKFILLS_MAX),
             remote: Semaphore::new(REMOTE_MAX),
+            relayed: RelayedReads::default(),
         }
     }
 }

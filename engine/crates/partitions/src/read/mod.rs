@@ -15,10 +15,13 @@ pub mod bucket;
 pub(crate) mod budget;
 mod committed;
 pub(crate) mod for_peers;
+pub mod holders;
 pub mod last_stable;
 mod local;
 pub mod peer;
 pub(crate) mod racks;
+mod relay;
+mod relayed;
 mod replicas;
 mod request;
 pub mod time_search;
@@ -123,6 +126,8 @@ impl Log {
             (Reader::NearbyConsumer, Answer::Records | Answer::End) => {
                 self.serves_as_follower(partition) || self.may_serve(partition, Reader::KafkaConsumer, answer)
             }
+            // A short gap in the lease does no harm here, but an isolated node may still have records that were deleted.
+            (Reader::ReferredConsumer, Answer::Records) => !self.context.lease.is_isolated(),
             // This check must come after the read. If it came first, the node could pause in between, lose the
             // partition, and then report that there are no more records although its successor has acknowledged some.
             (_, Answer::End) => self.knows_high_watermark(partition),

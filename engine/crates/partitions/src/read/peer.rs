@@ -15,7 +15,7 @@ use walrus_metadata::state::State;
 use walrus_store::Summary;
 
 use super::local::SourceError;
-use super::{ReadRequest, Reader, Records, bucket};
+use super::{ReadRequest, Reader, Records, bucket, relay};
 use crate::Log;
 use crate::fetched_bytes::{Distance, Hop};
 use crate::partition::Partition;
@@ -24,6 +24,9 @@ use crate::rpc::messages::{Limits, ReplicaRequest, ReplicaResponse};
 
 /// Timeout for the first attempt to read from a remote replica. After it, the other replicas are tried first.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// A Kafka consumer's read gets that timeout once for each MiB, up to this many times. On a busy link, a large read would
+/// otherwise be abandoned and sent again by another replica, which makes the links busier still.
+const FIRST_READ_FACTOR_MAX: usize = 4;
 
 /// Reads the sealed segment `number` from another node. If compaction has replaced the segment since, reads the new
 /// file. The other node must have applied the same swaps as this one, so the records match this node's chain.
@@ -45,6 +48,9 @@ pub(super) fn read<'a>(
             (uid, swaps, replicas_of(log, uid))
         };
         let mut tried = locate();
+        if let Some(records) = relay::take(log, partition.id, tried.1, &request).await {
+            return Ok(records);
+        }
         let mut read = read_sealed(log, partition, tried.1, &tried.2, request).await?;
         // The replica may just have moved to another node, or compaction may have replaced a file.
         while read.is_none() && log.context.lease.is_valid() && log.catch_up().await.is_ok() {
@@ -58,14 +64,14 @@ pub(super) fn read<'a>(
 }
 
 /// Returns the nodes in a segment's replica set.
-fn replicas_of(log: &Log, uid: SegmentUid) -> Vec<NodeId> {
+pub(super) fn replicas_of(log: &Log, uid: SegmentUid) -> Vec<NodeId> {
     let nodes = |state: &State| Some(state.segment(uid)?.replicas.iter().map(|replica| replica.node_id).collect());
     log.context.metadata.view(nodes).unwrap_or_default()
 }
 
 /// Reads a sealed segment from any of `replicas` whose chain has had as many `swaps`. Returns `None` if none returns
 /// records.
-async fn read_sealed(
+pub(super) async fn read_sealed(
     log: &Arc<Log>,
     partition: &Partition,
     swaps: u64,
@@ -88,7 +94,8 @@ async fn read_sealed(
     });
 
     // The second pass retries the slow nodes without the short timeout.
-    for timeout in [FIRST_READ_TIMEOUT, Duration::MAX] {
+    let factor = if request.reader.is_kafka_consumer() { (max_bytes >> 20).clamp(1, FIRST_READ_FACTOR_MAX) } else { 1 };
+    for timeout in [FIRST_READ_TIMEOUT * factor as u32, Duration::MAX] {
         for node_id in std::mem::take(&mut to_ask) {
             let nothing = Bytes::new();
             let asked = call(log, node_id, fetch.clone(), &nothing);

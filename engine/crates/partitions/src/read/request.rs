@@ -67,11 +67,13 @@ pub enum Reader {
     KafkaConsumer,
     /// A Kafka consumer in this node's rack. It accepts a follower's offsets, which may trail the leader's.
     NearbyConsumer,
+    /// A Kafka consumer at a [holder](super::holders) of a sealed segment. The caller adds the leader's high watermark.
+    ReferredConsumer,
 }
 
 impl Reader {
     pub(crate) fn is_kafka_consumer(self) -> bool {
-        matches!(self, Reader::KafkaConsumer | Reader::NearbyConsumer)
+        matches!(self, Reader::KafkaConsumer | Reader::NearbyConsumer | Reader::ReferredConsumer)
     }
 }
 

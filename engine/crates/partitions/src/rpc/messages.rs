@@ -10,6 +10,7 @@ use walrus_common::level::is_default;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_metadata::balance::Handover;
+use walrus_metadata::balance::pressure::HotSegment;
 use walrus_raft::QuorumStatus;
 use walrus_store::{Certainty, FencedReplica};
 
@@ -80,12 +81,10 @@ pub enum ReplicaRequest {
         /// The sender's applied metadata index. The receiver catches up to it first.
         index: u64,
     },
-    /// Requests a [`ReplicaReport`] with one of its two lists.
-    BriefReport {
-        /// If true, the report has the led partitions that were written since the last such request, which only the
-        /// Raft leader sends. Otherwise it has the lagging ones.
-        load: bool,
-    },
+    /// Requests a [`ReplicaReport`] without the led partitions.
+    BriefReport,
+    /// Asks for the led segments that were written most since the last such request. Only the Raft leader sends it.
+    Hot,
     /// Requests a [`ReplicaReport`].
     Report,
     /// Asks the Raft leader for the progress of the Raft group.
@@ -224,6 +223,8 @@ pub enum ReplicaResponse {
     Lag(ReplicaLagReport),
     /// The response to [`ReplicaRequest::Led`].
     Led(Vec<LedPartition>),
+    /// The response to [`ReplicaRequest::Hot`].
+    Hot(Vec<HotSegment>),
     /// The request failed.
     Failed { reason: String },
 }

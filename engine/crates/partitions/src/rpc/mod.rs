@@ -127,9 +127,8 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         ReplicaRequest::FsyncDeferred { segments } => {
             return (ReplicaResponse::Fsynced(crate::deferred_fsync::here(log, segments).await), Bytes::new());
         }
-        ReplicaRequest::BriefReport { load } => {
-            return (ReplicaResponse::Report(brief_report(log, load)), Bytes::new());
-        }
+        ReplicaRequest::BriefReport => return (ReplicaResponse::Report(brief_report(log)), Bytes::new()),
+        ReplicaRequest::Hot => return (ReplicaResponse::Hot(report::hot_segments(log)), Bytes::new()),
         ReplicaRequest::Report => return (ReplicaResponse::Report(report(log)), Bytes::new()),
         ReplicaRequest::Quorum => return (ReplicaResponse::Quorum(log.context.metadata.quorum_status()), Bytes::new()),
         ReplicaRequest::Lag => return (ReplicaResponse::Lag(report::replica_lag(log)), Bytes::new()),
@@ -163,7 +162,8 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::Summary { .. }
         | ReplicaRequest::Sync { .. }
         | ReplicaRequest::FsyncDeferred { .. }
-        | ReplicaRequest::BriefReport { .. }
+        | ReplicaRequest::BriefReport
+        | ReplicaRequest::Hot
         | ReplicaRequest::Report
         | ReplicaRequest::HandOver { .. }
         | ReplicaRequest::Lag

@@ -1,8 +1,11 @@
 //! Describes the local replicas for other nodes, which compute the ISR and the load from these reports.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
-use walrus_metadata::state::segment_spec;
+use walrus_common::collections::SortCold;
+use walrus_metadata::balance::pressure::HotSegment;
+use walrus_metadata::state::{SegmentAt, segment_spec};
 use walrus_store::Segment;
 
 use super::messages::{LedPartition, ReplicaLagReport, ReplicaReport};
@@ -10,6 +13,9 @@ use crate::Log;
 use crate::partition::Partition;
 use crate::partition::activity::Watcher;
 use crate::partition::transactions::try_last_stable_offset;
+
+/// Maximum number of segments in a response to [`super::messages::ReplicaRequest::Hot`].
+const HOT_MAX: usize = 50;
 
 /// Lists the lagging replicas that this node knows of. Its cost does not depend on the idle partitions.
 pub(crate) fn replica_lag(log: &Log) -> ReplicaLagReport {
@@ -38,23 +44,31 @@ pub(crate) fn led(log: &Log, partitions: impl IntoIterator<Item = Arc<Partition>
 
 /// Returns this node's report.
 pub(crate) fn report(log: &Log) -> ReplicaReport {
-    ReplicaReport { led: led(log, log.partitions.all()), ..brief_report(log, false) }
+    ReplicaReport { led: led(log, log.partitions.all()), ..brief_report(log) }
 }
 
 /// See [`super::messages::ReplicaRequest::BriefReport`].
-pub(crate) fn brief_report(log: &Log, load: bool) -> ReplicaReport {
-    let mut report = ReplicaReport {
-        incarnation_id: log.context.metadata.incarnation_id(),
+pub(crate) fn brief_report(log: &Log) -> ReplicaReport {
+    let metadata = &log.context.metadata;
+    ReplicaReport {
+        incarnation_id: metadata.incarnation_id(),
         is_stopping: log.context.shutdown.is_leaving(),
-        ..ReplicaReport::default()
-    };
-    if load {
-        // If this report is lost, a partition's next one makes up for it, because high watermarks are cumulative.
-        let written = log.partitions.activities().take(Watcher::Load);
-        report.led = led(log, written.into_iter().filter_map(|id| log.partitions.by_id(id)));
-    } else {
-        report.lagging =
-            log.context.metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me));
+        lagging: metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me)),
+        led: Vec::new(),
     }
-    report
+}
+
+/// See [`super::messages::ReplicaRequest::Hot`].
+pub(crate) fn hot_segments(log: &Log) -> Vec<HotSegment> {
+    let describe = |id| {
+        let partition = log.partitions.by_id(id)?;
+        let recent_bytes = partition.produced.take_recent_bytes();
+        let open = partition.led_segment().filter(|_| recent_bytes > 0 && !partition.is_pass_starting())?;
+        let segment = SegmentAt { uid: open.spec().uid, epoch: open.spec().epoch };
+        Some(HotSegment { segment, bytes: open.size_bytes(), records: open.local_end(), recent_bytes })
+    };
+    let mut hot: Vec<_> = log.partitions.activities().take(Watcher::Load).into_iter().filter_map(describe).collect();
+    hot.sort_cold_by_key(|hot| Reverse(hot.recent_bytes));
+    hot.truncate(HOT_MAX);
+    hot
 }

@@ -263,13 +263,13 @@ impl ReplicaSetMonitor {
         self.probe(log, spares).await;
 
         let mut due = Vec::new();
-        for UnderReplicated { set, spares, leaving, too_few } in under_replicated {
+        for UnderReplicated { set, spares, leaving, too_few, is_stranded } in under_replicated {
             let since = *self.under_replicated_since.entry(set.clone()).or_insert_with(Instant::now);
             let spare_for =
                 spares.iter().filter_map(|node_id| self.spare_since.get(node_id)).map(Instant::elapsed).max();
             // Roll over to drop a departing replica only if a spare node is reachable, or if there is no spare node to
             // wait for.
-            let may_go = leaving && (spares.is_empty() || spare_for.is_some());
+            let may_go = (leaving || is_stranded) && (spares.is_empty() || spare_for.is_some());
             let may_grow = too_few && over(spare_for, SPARE_AFTER);
             if may_go || may_grow || (since.elapsed() >= REPLACE_AFTER && over(spare_for, REPLACE_AFTER)) {
                 let ids = self.led.get(&set).filter(|id| !self.rolled_at.contains_key(id));
@@ -332,6 +332,13 @@ struct UnderReplicated {
     leaving: bool,
     /// The set has fewer replicas on existing disks than the topic requires.
     too_few: bool,
+    /// Its only replica is on this node, which [cannot lead](cannot_lead).
+    is_stranded: bool,
+}
+
+/// Returns true if this node's disk is full, or so slow that the node is giving up its lease.
+pub(crate) fn cannot_lead(log: &Log) -> bool {
+    log.store.health().write_error().is_some() || log.context.metadata.is_stalled()
 }
 
 /// Returns the details if the set, which the partitions `ids` share, has a departing replica, or lacks one that a spare
@@ -348,12 +355,12 @@ fn assess(log: &Log, state: &State, set: &ReplicaSet, ids: &BTreeSet<PartitionId
         let led = ids.iter().find_map(|id| log.led.get(state.partitions[id].last().uid(*id)));
         led.is_some_and(|(_, leading)| leading.disconnected_for() >= Some(REPLACE_AFTER))
     };
-    // If the segment's only replica is on this node's blocked disk, no other node can recover the segment and take the
-    // partition over. This leader must therefore roll it over to a spare node itself.
-    let is_stranded = existing.len() == 1 && log.store.health().write_error().is_some();
+    // If the segment's only replica is here, no other node can recover the segment and take the partition over. This
+    // leader must therefore roll it over to a spare node itself, which needs no lease.
+    let is_stranded = existing.len() == 1 && cannot_lead(log);
     let too_few = existing.len() < set.target;
     let lacks = !spares.is_empty() && (too_few || is_stranded || set.replicas.len() > 1 && away());
-    (leaving || lacks).then(|| UnderReplicated { set: set.clone(), spares, leaving, too_few })
+    (leaving || lacks).then(|| UnderReplicated { set: set.clone(), spares, leaving, too_few, is_stranded })
 }
 
 #[cfg(all(test, not(feature = "sim")))]

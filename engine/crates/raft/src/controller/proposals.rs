@@ -228,7 +228,7 @@ fn fill_in(
         return Err(Rejection::Full);
     }
     let now = raft_node.clock.now();
-    let Leases { live, full } = raft_node.leases(now);
+    let Leases { live, full, .. } = raft_node.leases(now);
     raft_node.view.read(|state| {
         if let Command::RegisterNode { node_id, info } = command
             && info.generation == state.next_generation(*node_id)

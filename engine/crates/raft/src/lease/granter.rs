@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::clock::Instant;
-use walrus_common::types::NodeId;
+use walrus_common::types::{NodeId, Pressure};
 use walrus_metadata::balance::Leases;
 use walrus_metadata::placement::LiveNodes;
 use walrus_metadata::state::{Command, DEFAULT_LEASE_LENGTH, Incarnation, Outcome, State};
@@ -68,6 +68,7 @@ struct Grantee {
     is_reassigning: bool,
     /// The node last reported a full disk.
     is_full: bool,
+    pressure: Pressure,
     /// The node is shutting down.
     is_stopping: bool,
     /// The incarnation that was last admitted, and the deadline for its first lease.
@@ -222,6 +223,15 @@ impl Granter {
         self.update(node_id, |node| node.is_stopping = is_stopping);
     }
 
+    pub(crate) fn record_pressure(&self, node_id: NodeId, pressure: Pressure) {
+        self.update(node_id, |node| node.pressure = pressure);
+    }
+
+    fn pressures(&self) -> SmallMap<NodeId, Pressure> {
+        let Some(leading) = self.leading() else { return SmallMap::new() };
+        leading.nodes.iter().map(|(node_id, node)| (*node_id, node.pressure)).collect_ordered()
+    }
+
     /// Returns the live nodes that may get new segments, in a cluster of `nodes`. A segment given to a node that is
     /// about to exit would stall until its lease has expired. Such nodes count only if the others are no majority,
     /// because a write quorum may need them then.
@@ -261,7 +271,7 @@ impl RaftNode {
             // Ignore leases of old incarnations: a restarted node registers before it gets a new lease.
             live.retain(|node_id, incarnation_id| state.is_current(*node_id, *incarnation_id));
             live.retain(|node_id, _| !self.links.excludes(*node_id));
-            Leases { live, full: self.granter.full() }
+            Leases { live, full: self.granter.full(), pressures: self.granter.pressures() }
         })
     }
 

@@ -42,6 +42,8 @@ struct Shared {
     length_ms: AtomicU32,
     /// The length that this node asks for, in milliseconds.
     wanted_ms: AtomicU32,
+    /// This node has stalled since its last grant, while the others were fast.
+    has_given_up: AtomicBool,
     /// If set, the lease is never valid again in this process.
     revoked: AtomicBool,
     /// When this process began to wait for its first lease.
@@ -105,6 +107,12 @@ impl Lease {
         self.shared.sole_member.store(sole_member, Ordering::Release);
     }
 
+    /// Records that this node lets its lease expire on purpose. Its partitions then get other leaders, of which it may
+    /// not learn for as long as its disk hangs. It must not keep their clients for the long timeout of a slow cluster.
+    pub(super) fn give_up(&self) {
+        self.shared.has_given_up.store(true, Ordering::Relaxed);
+    }
+
     /// Returns the length of the last lease that was granted.
     #[inline]
     pub(super) fn length(&self) -> Duration {
@@ -115,6 +123,9 @@ impl Lease {
     /// all connections while it waits for that commit.
     #[inline]
     fn isolation_timeout(&self) -> Duration {
+        if self.shared.has_given_up.load(Ordering::Relaxed) {
+            return ISOLATION_TIMEOUT;
+        }
         ISOLATION_TIMEOUT.max(3 * self.length().max(from_ms(self.shared.wanted_ms.load(Ordering::Relaxed))))
     }
 
@@ -131,6 +142,7 @@ impl Lease {
     /// Extends the lease by a grant whose request was `sent` at that time. A late, older grant never shortens it.
     pub(super) fn extend(&self, sent: Instant, length: Duration) {
         self.shared.length_ms.store(to_ms(length), Ordering::Relaxed);
+        self.shared.has_given_up.store(false, Ordering::Relaxed);
         self.shared.valid_until.fetch_max(valid_until(sent, length).0, Ordering::AcqRel);
     }
 
@@ -287,11 +299,18 @@ impl RaftNode {
         let full = self.holder.self_check.is_store_full() || self.view.snapshot_failed();
         let stopping = self.election.is_stopping();
         self.granter.record_stopping(node_id, stopping);
+        let pressure = self.holder.self_check.pressure();
+        #[cfg(feature = "sim")]
+        let pressure = walrus_common::sim::pressure::reported(node_id, pressure);
+        self.granter.record_pressure(node_id, pressure);
         let leader = self.leader().ok_or(Rejection::NotLeader)?;
         let grant = if leader == node_id {
             self.grant(node_id, incarnation_id, full, length_ms).await?
         } else {
-            match self.call(leader, Request::Lease { node_id, incarnation_id, full, length_ms, stopping }).await {
+            match self
+                .call(leader, Request::Lease { node_id, incarnation_id, full, length_ms, stopping, pressure })
+                .await
+            {
                 Ok(Reply::Lease(result)) => result?,
                 _ => return Err(Rejection::NotLeader),
             }

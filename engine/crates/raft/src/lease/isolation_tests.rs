@@ -68,3 +68,14 @@ async fn a_node_with_longer_leases_is_isolated_later() {
     lease.extend(clock.now(), 4 * DEFAULT_LEASE_LENGTH);
     assert_eq!(duration_of(lease.isolated()).await, 4 * (HELD + ISOLATION_TIMEOUT));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_gives_up_a_long_lease_releases_its_clients_after_the_usual_time() {
+    let (lease, clock) = new_lease();
+    lease.extend(clock.now(), 4 * DEFAULT_LEASE_LENGTH);
+    lease.give_up();
+    assert_eq!(duration_of(lease.isolated()).await, 4 * HELD + ISOLATION_TIMEOUT);
+
+    lease.extend(clock.now(), 4 * DEFAULT_LEASE_LENGTH);
+    assert_eq!(duration_of(lease.isolated()).await, 4 * (HELD + ISOLATION_TIMEOUT), "it has recovered");
+}

@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use walrus_common::platform::clock::Instant;
-use walrus_common::types::Delays;
+use walrus_common::types::{Delays, Pressure};
 use walrus_store::{Health, STALL_TIMEOUT};
 
 use super::to_ms;
@@ -72,6 +72,10 @@ impl SelfCheck {
 
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_stalled.load(Ordering::Acquire)
+    }
+
+    pub(super) fn pressure(&self) -> Pressure {
+        self.store.pressure()
     }
 
     /// Returns true if the store cannot accept records.
@@ -144,6 +148,9 @@ pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>, mut disk_test: DiskTe
         let threads_are_stuck = threads_wait >= STUCK_LEASES * raft_node.timeouts.lease;
         let stalled = disk_is_stalled || threads_are_stuck && raft_node.others_can_do_better(threads_wait);
         self_check.is_stalled.store(stalled, Ordering::Release);
+        if stalled {
+            raft_node.holder.lease().give_up();
+        }
         if std::mem::replace(&mut disk_was_stalled, disk_is_stalled) != disk_is_stalled {
             if disk_is_stalled {
                 tracing::error!("the disk is stalled; stepping down as leader until it recovers");

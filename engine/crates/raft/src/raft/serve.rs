@@ -92,8 +92,9 @@ impl RaftNode {
                 Reply::Propose(if self.leads() { self.lead(command).await } else { Err(Rejection::NotLeader) })
             }
             Request::ReadIndex => Reply::ReadIndex(self.read_index.confirm().await),
-            Request::Lease { node_id, incarnation_id, full, length_ms, stopping } => {
+            Request::Lease { node_id, incarnation_id, full, length_ms, stopping, pressure } => {
                 self.granter.record_stopping(node_id, stopping);
+                self.granter.record_pressure(node_id, pressure);
                 Reply::Lease(self.grant(node_id, incarnation_id, full, length_ms).await)
             }
             // A stalled node refuses probes on purpose. Otherwise a voter would count it towards the working majority

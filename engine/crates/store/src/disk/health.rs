@@ -1,4 +1,4 @@
-//! Tracks whether the disk is stalled or rejects writes.
+//! Tracks whether the disk is under pressure, is stalled or rejects writes.
 //!
 //! A node that is reachable but cannot store records must give up its partitions. It therefore stops renewing its lease
 //! while the disk is stalled, and reports with each renewal whether writes are blocked. See `lease/self_check.rs` in
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::histogram::Histogram;
 use walrus_common::platform::clock;
-use walrus_common::types::Durability;
+use walrus_common::types::{Durability, Pressure};
 
 use super::stall_detector::{IoGuard, StallDetector};
 use crate::flush::throttle::WritebackThrottle;
@@ -40,6 +40,8 @@ pub struct Health {
     /// Writes that include an fsync.
     synced: Arc<StallDetector>,
     throttle: Arc<WritebackThrottle>,
+    /// As of the last look at the free space.
+    space_pressure: Mutex<Pressure>,
     is_blocked: AtomicBool,
     block: Mutex<WriteBlock>,
 }
@@ -91,6 +93,20 @@ impl Health {
     /// Returns the page-cache data that has not reached the device, in bytes.
     pub fn backlog_bytes(&self) -> u64 {
         self.throttle.backlog_bytes()
+    }
+
+    /// Returns how close the backlog is to the limit at which writers are slowed.
+    pub fn backlog_pressure(&self) -> Pressure {
+        self.throttle.pressure()
+    }
+
+    /// Returns the pressure from the backlog or from a lack of space, whichever is higher. Makes no system call.
+    pub fn pressure(&self) -> Pressure {
+        self.backlog_pressure().max(*self.space_pressure.lock())
+    }
+
+    pub(crate) fn set_space_pressure(&self, pressure: Pressure) {
+        *self.space_pressure.lock() = pressure;
     }
 
     /// Returns the reason that writes are blocked, such as a full disk. Takes no lock while the disk is healthy.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_common::types::Durability;
+use walrus_common::types::{Durability, SegmentUid};
 
 use super::writeback::{Schedule, write_back_journaled};
 use crate::format::{FlushedMark, MARK_POSITION};
@@ -42,6 +42,8 @@ pub(crate) enum Task {
     Seal(Arc<Inner>),
     /// Allocates a file of this size for the segment's successor.
     MakeSpare { segment: Arc<Inner>, bytes: u64 },
+    /// Deletes the file that was allocated for this segment.
+    ReleaseSpare(SegmentUid),
     /// Fsyncs the segments in one half of the journal, then frees that half.
     ReleaseJournal { half: usize },
     /// Fsyncs all dirty segments and exits the thread.
@@ -142,6 +144,7 @@ pub(crate) fn perform(shared: &Shared, schedule: &mut Schedule, tasks: impl Iter
             Task::Wake => {}
             Task::Seal(segment) => schedule.seal(segment),
             Task::MakeSpare { segment, bytes } => spare::start_making(segment, bytes),
+            Task::ReleaseSpare(uid) => shared.spares.release(shared, uid),
             Task::ReleaseJournal { half } => shared.journal.release(half),
             Task::Stop => keeps_running = false,
         }

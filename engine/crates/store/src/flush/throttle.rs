@@ -14,6 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::{clock, page_cache};
+use walrus_common::types::Pressure;
 
 use crate::disk::stall_detector::{IoGuard, StallDetector};
 use crate::segment::Inner;
@@ -95,6 +96,10 @@ impl WritebackThrottle {
         self.bytes.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn pressure(&self) -> Pressure {
+        Pressure::of(self.backlog_bytes(), self.limit.load(Ordering::Relaxed))
+    }
+
     fn is_full(&self) -> bool {
         self.backlog_bytes() > self.limit.load(Ordering::Relaxed)
     }
@@ -145,6 +150,14 @@ impl WritebackThrottle {
                 lowered(self.limit.load(Ordering::Relaxed), own, machine_bytes_max.saturating_sub(others), released);
             self.limit.store(limit.max(floor), Ordering::Relaxed);
         } else if last_large.take_if(|last| now >= *last + RESTORE_AFTER).is_some() {
+            self.limit.store(self.limit_max, Ordering::Relaxed);
+        }
+    }
+
+    /// Restores the limit if a partition that has moved to other nodes had `bytes` of the backlog, and so made much of
+    /// it. A partition that moves on is a burst for each of its nodes, and needs the backlog that sustained load forfeits.
+    pub(crate) fn record_departure(&self, bytes: u64) {
+        if bytes >= self.limit.load(Ordering::Relaxed) / 4 {
             self.limit.store(self.limit_max, Ordering::Relaxed);
         }
     }
@@ -219,6 +232,17 @@ mod tests {
     fn the_default_limit_falls_under_sustained_load_and_beside_other_writers() {
         assert_eq!([0, 200].map(|released| lowered(1_600, 300, 5_000, released)), [1_600, 1_500]);
         assert_eq!([1_000, 0].map(|available| lowered(1_600, 300, available, 0)), [1_000, 300]);
+    }
+
+    #[test]
+    fn a_lowered_limit_returns_when_a_hot_partition_leaves() {
+        let throttle = WritebackThrottle::new(Some(1_600));
+        throttle.limit.store(400, Ordering::Relaxed);
+        throttle.add(400);
+        for (bytes, percent) in [(99, 100), (100, 25)] {
+            throttle.record_departure(bytes);
+            assert_eq!(throttle.pressure().percent(), percent);
+        }
     }
 
     #[test]

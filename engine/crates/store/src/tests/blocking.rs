@@ -94,6 +94,24 @@ fn the_successor_of_a_busy_segment_needs_no_allocation_and_survives_a_crash() {
 }
 
 #[test]
+fn a_partition_that_leaves_keeps_no_spare_file() {
+    let (_dir, store, _) = new_store();
+    let spares = &store.running.shared.spares;
+    let segment = store.create(spec(1, Durability::PageCache));
+    let next = segment.spec().uid.next();
+    segment.make_file_ahead();
+    spares.make(segment.inner(), 1 << 20);
+    assert!(spares.has(next));
+
+    let left = std::time::Instant::now();
+    segment.record_departure();
+    while store.running.shared.files.spare_path(next).exists() {
+        assert!(left.elapsed() < write::reuse::HOLD_TIME / 2, "the file must not wait until it expires");
+        std::thread::yield_now();
+    }
+}
+
+#[test]
 fn spare_files_are_deleted_when_the_disk_is_full() {
     let (_dir, store, disk) = new_store();
     let path = store.running.shared.files.spare_path(successor_with_a_spare(&store, 1).uid);

@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Pressure, SegmentUid};
 
 use crate::disk::segment_files::{self, Volume};
 use crate::segment::Inner;
@@ -71,6 +71,15 @@ fn reserve_bytes(total_bytes: u64) -> u64 {
     (total_bytes / RESERVE_SHARE).min(RESERVE_BYTES_MAX)
 }
 
+/// Returns the pressure from a lack of space. It rises from 0 to 100 while the free space falls from four times the
+/// reserve to twice the reserve, so that a hot partition has left before a write fails.
+fn pressure(free_bytes: u64, total_bytes: u64) -> Pressure {
+    let reserve = reserve_bytes(total_bytes);
+    // The simulation keeps its files on a real file system, whose free space would make no two runs alike.
+    let missing_bytes = if cfg!(feature = "sim") { 0 } else { (4 * reserve).saturating_sub(free_bytes) };
+    Pressure::of(missing_bytes, 2 * reserve)
+}
+
 impl Store {
     /// Returns the size of the segments' file system in bytes, if it is known.
     pub fn total_bytes(&self) -> Option<u64> {
@@ -94,9 +103,11 @@ impl Store {
 }
 
 impl Space {
-    /// Returns the free bytes that records may use, or `u64::MAX` if the file system does not report them.
+    /// Returns the free bytes that records may use, or `u64::MAX` if the file system does not report them. Also
+    /// updates the pressure.
     pub(crate) fn available(&self, shared: &Shared) -> u64 {
         let Some(volume) = self.volume(shared) else { return u64::MAX };
+        shared.health.set_space_pressure(pressure(volume.free_bytes, volume.total_bytes));
         // What the outputs have taken counts as part of the reserve. Otherwise a pass would block the producers of a
         // disk that still has space for them.
         volume.free_bytes.saturating_sub(reserve_bytes(volume.total_bytes).saturating_sub(self.output_bytes()))

@@ -67,7 +67,9 @@ impl Spares {
         let shared = &segment.shared;
         let uid = segment.spec.uid.next();
         let is_busy = segment.state().file_age().is_some_and(|age| age < HALF_FULL_WITHIN);
-        if !is_busy || self.has(uid) {
+        // On a saturated disk, this task can run after the rollover. Nothing would take the file then.
+        let is_late = segment.state().sealed_count().is_some();
+        if !is_busy || is_late || self.has(uid) {
             return;
         }
         let plenty = shared.space.available(shared) / FAST_SHARE;
@@ -105,8 +107,16 @@ impl Spares {
         None
     }
 
-    /// Deletes the spare and expired files that were not needed within [`HOLD_TIME`], for example because the segment
-    /// went to other nodes, and trims the reused files of that age. Returns false if the caller should try again soon.
+    /// Deletes the spare file of a segment, if it has one.
+    pub(crate) fn release(&self, shared: &Shared, uid: SegmentUid) {
+        let spare = self.0.lock().remove(&uid);
+        if let Some(spare) = spare {
+            shared.files.discard(&spare.path(shared, uid));
+        }
+    }
+
+    /// Deletes the spare and expired files that were not needed within [`HOLD_TIME`], for example because the writes
+    /// have ended, and trims the reused files of that age. Returns false if the caller should try again soon.
     pub(crate) fn release_unused(&self, shared: &Shared, now: Instant) -> bool {
         let is_due = |since| since + HOLD_TIME <= now;
         self.release_if(shared, is_due).iter().for_each(|path| shared.files.discard(path));

@@ -103,7 +103,8 @@ impl<'a, E: Environment> Consumer<'a, E> {
         }
         let code_of =
             |it: &FetchResponse| it.responses.first().map_or(it.error_code, |topic| topic.partitions[0].error_code);
-        let mut response = self.leader.try_call(&request, 11, code_of).await?;
+        // This version has no referrals, so every answer is the leader's, as the checker assumes.
+        let mut response = self.leader.try_call(&request, 10, code_of).await?;
         let fetched = match response.responses.pop() {
             Some(mut topic) => topic.partitions.remove(0),
             None => session.expect("only an incremental response omits a partition").known,

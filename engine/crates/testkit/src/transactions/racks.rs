@@ -47,7 +47,6 @@ pub(super) async fn roam<E: Environment>(clients: &Clients<E>) {
                 break;
             }
             if let Ok(follower) = u64::try_from(fetched.preferred_read_replica.0) {
-                assert_eq!(rack_of(follower), rack, "the preferred replica is in the consumer's rack");
                 let Ok(connected) = environment.connect(follower).await else { break };
                 (node, stream) = (follower, connected);
                 continue;

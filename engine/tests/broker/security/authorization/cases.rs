@@ -358,7 +358,7 @@ fn a_member_that_continues_as_another_user_loses_the_topics_that_this_user_may_n
 #[test]
 fn only_a_client_that_may_describe_a_topic_is_told_its_leader() {
     let ((first, files), mut admin) = start();
-    admin.run(&["REGISTER t replicas=1 rotate=balance"]);
+    admin.run(&["REGISTER t replicas=1 rotate=load"]);
     let second = start_node(&files, 2, Some(&first));
     let mut admin = Admin::connect(second.address());
     let (_, epoch) = leader(&mut admin.kafka, 12);

@@ -1,6 +1,6 @@
 //! `cluster status`: shows the cluster's health, its problems and its nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use serde::Serialize;
@@ -8,7 +8,7 @@ use walrus_client::protocol::ErrorCode;
 use walrus_client::protocol::status::{ClusterReport, Health, Member, Problem, Severity, problems};
 use walrus_common::collections::CollectOrdered;
 use walrus_common::level::Level;
-use walrus_common::types::NodeId;
+use walrus_common::types::{HandoverCause, NodeId, Pressure};
 use walrus_raft::node_of;
 
 use super::nodes::{self, NodeStatus};
@@ -51,6 +51,9 @@ struct Node {
     leaders: Option<u64>,
     stored_bytes: Option<u64>,
     free_bytes: Option<u64>,
+    pressure: Option<Pressure>,
+    /// Number of segments that the node has ended early since it started.
+    handovers: BTreeMap<HandoverCause, u64>,
     version: Option<String>,
     min_level: Level,
     max_level: Level,
@@ -128,12 +131,30 @@ impl Status {
             return Ok(());
         }
         writeln!(out)?;
-        self.node_table().print(output)
+        self.node_table().print(output)?;
+
+        let moves = HandoverCause::ALL.into_iter().filter_map(|cause| {
+            let total: u64 = self.nodes.iter().filter_map(|node| node.handovers.get(&cause)).sum();
+            (total > 0).then(|| format!("{total} for {}", cause.name()))
+        });
+        let moves = moves.collect::<Vec<_>>().join(", ");
+        if moves.is_empty() { Ok(()) } else { writeln!(out, "\nMoves since the nodes started: {moves}") }
     }
 
     fn node_table(&self) -> Table {
-        let mut table =
-            Table::new(&[">NODE", "ADDRESS", "RACK", "STATE", ">LEADERS", ">STORED", ">FREE", "VERSION", "LEVELS", ""]);
+        let mut table = Table::new(&[
+            ">NODE",
+            "ADDRESS",
+            "RACK",
+            "STATE",
+            ">LEADERS",
+            ">STORED",
+            ">FREE",
+            ">PRESSURE",
+            "VERSION",
+            "LEVELS",
+            "",
+        ]);
         for node in &self.nodes {
             let role = if self.voters.contains(&node.id) { "voter" } else { "" };
             table.row(&[
@@ -144,6 +165,7 @@ impl Status {
                 or_dash(node.leaders),
                 or_dash(node.stored_bytes.map(show_size)),
                 or_dash(node.free_bytes.map(show_size)),
+                or_dash(node.pressure.map(|pressure| format!("{}%", pressure.percent()))),
                 or_dash(node.version.as_ref()),
                 format!("{}-{}", node.min_level, node.max_level),
                 if self.raft_leader == Some(node.id) { "voter, Raft leader" } else { role }.into(),
@@ -191,6 +213,8 @@ fn ask_nodes(session: &Session, members: &mut [Member], own: &NodeStatus) -> Res
             leaders: share.map(|share| share.leaders),
             stored_bytes: disks.bytes_on(id.0 as i32),
             free_bytes: metrics.map(|metrics| metrics.free_bytes),
+            pressure: metrics.map(|metrics| metrics.report.pressure),
+            handovers: metrics.map(|metrics| metrics.report.handovers.clone()).unwrap_or_default(),
             version: metrics.map(|metrics| metrics.version.clone()),
             min_level: member.min_level,
             max_level: member.max_level,

@@ -3,6 +3,7 @@
 mod change;
 mod repair;
 mod replicas;
+mod segments;
 mod settings;
 mod show;
 mod trim;
@@ -33,6 +34,9 @@ pub(crate) enum TopicCommand {
         /// Also show the settings that have their default value
         #[arg(long)]
         all: bool,
+        /// Show on which nodes the segments of this partition are, instead
+        #[arg(long, value_name = "PARTITION", conflicts_with = "all")]
+        segments: Option<u32>,
     },
     /// Change a topic's settings or replication factor, or add partitions
     Alter(change::AlterArgs),
@@ -56,7 +60,8 @@ impl TopicCommand {
         match self {
             TopicCommand::List { internal } => show::list(session, *internal),
             TopicCommand::Create(args) => change::create(session, args),
-            TopicCommand::Describe { topic, all } => show::describe(session, topic, *all),
+            TopicCommand::Describe { topic, segments: Some(index), .. } => segments::show(session, topic, *index),
+            TopicCommand::Describe { topic, all, .. } => show::describe(session, topic, *all),
             TopicCommand::Alter(args) => change::alter(session, args),
             TopicCommand::Delete { topic } => delete(session, topic),
             TopicCommand::Trim(args) => trim::run(session, args),

@@ -7,6 +7,7 @@ use clap::ValueEnum;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use serde::Serialize;
 use walrus_common::collections::CollectOrdered;
+use walrus_metadata::state::ROTATION;
 
 use crate::failure::Failure;
 use crate::kafka::settings::{SOURCE_TOPIC, describe, describe_one};
@@ -36,6 +37,9 @@ pub(super) struct SettingArgs {
     /// When a replica acknowledges a write
     #[arg(long, value_enum)]
     pub(super) durability: Option<Durability>,
+    /// When a partition moves to other nodes: under pressure, also at every rollover, or only if a node fails or leaves
+    #[arg(long, value_name = "WHEN", value_parser = ["load", "always", "never"])]
+    rotate: Option<String>,
     /// A setting under its Kafka name, such as segment.bytes=64MiB; may be repeated
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = pair)]
     config: Vec<(String, String)>,
@@ -58,6 +62,7 @@ impl SettingArgs {
         let mut all: Vec<(&str, &str, Option<String>)> = Vec::new();
         all.extend(self.retention.map(|ms| ("--retention", RETENTION_MS, Some(ms.to_string()))));
         all.extend(self.retention_size.map(|bytes| ("--retention-size", RETENTION_BYTES, Some(bytes.to_string()))));
+        all.extend(self.rotate.clone().map(|when| ("--rotate", ROTATION, Some(when))));
         match self.durability {
             Some(Durability::Synced) => all.push(("--durability", FLUSH[0], Some("1".into()))),
             Some(Durability::PageCache) => all.extend(FLUSH.map(|name| ("--durability", name, None))),

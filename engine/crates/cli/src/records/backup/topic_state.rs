@@ -74,7 +74,7 @@ mod tests {
             "retention_bytes": null, "retention_ms": null, "segment_bytes": 1 << 20, "segment_entries": 40,
         }});
         let state = TopicState::parse(&reply.to_string()).expect("is valid");
-        let expected = " rotate=balance replicas=3 durability=synced acks=all segment_entries=40";
+        let expected = " rotate=load replicas=3 durability=synced acks=all segment_entries=40";
         assert_eq!(state.register.to_string(), expected);
         assert!(!state.is_mirror);
 

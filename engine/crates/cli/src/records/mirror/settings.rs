@@ -39,7 +39,7 @@ const ALWAYS: [&str; 13] = [
     "retention.ms",
 ];
 /// These keep Walrus's defaults unless an operator has set them in the source.
-const IF_SET: [&str; 9] = [
+const IF_SET: [&str; 10] = [
     "compression.gzip.level",
     "compression.lz4.level",
     "compression.type",
@@ -49,6 +49,7 @@ const IF_SET: [&str; 9] = [
     "flush.ms",
     "segment.bytes",
     "segment.ms",
+    "walrus.rotation",
 ];
 /// The values that turn off the limits which an older source does not have. Walrus's defaults could reject records.
 const NO_LIMITS: [(&str, &str); 3] = [

@@ -41,6 +41,7 @@ job_kinds! {
     Move = "move", "take over a replica for balancing";
     Decommission = "decommission", "release the replicas of a leaving node";
     Balance = "balance", "balance the leaders";
+    Rotation = "rotation", "move hot partitions";
     CursorExpiry = "cursor_expiry", "expire cursors";
     GroupCleanup = "group_cleanup", "clean up groups";
     TransactionCleanup = "transaction_cleanup", "clean up transactional ids";

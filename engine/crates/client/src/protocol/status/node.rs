@@ -3,8 +3,11 @@
 //! Their readers ignore unknown fields, so that a client keeps working with a later release. A report changes no state,
 //! so a node that drops a field cannot diverge from the others. A new variant still needs a new feature level.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use walrus_common::level::is_default;
+use walrus_common::types::{HandoverCause, Pressure};
 
 use super::JobKind;
 
@@ -54,6 +57,12 @@ pub struct NodeReport {
     pub failing: Vec<FailingRequest>,
     /// The size of the node's replicas.
     pub stored_bytes: u64,
+    /// How close the node is to slowing its writers or to running out of space.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pressure: Pressure,
+    /// Number of segments that the node has ended early on request since it started.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub handovers: BTreeMap<HandoverCause, u64>,
 }
 
 impl NodeReport {

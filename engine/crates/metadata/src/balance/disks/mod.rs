@@ -110,7 +110,7 @@ impl Layout {
         let mut segments = std::mem::take(&mut self.segments);
         segments.retain(|segment| self.best_move(segment).is_some());
         // A node that received only the oldest or only the newest segments would be uneven again after retention.
-        segments.sort_cold_by_key(|segment| scatter(segment.uid));
+        segments.sort_cold_by_key(|segment| segment.uid.scattered());
         for segment in segments {
             let Some((from, to)) = self.best_move(&segment) else { continue };
             let Sealed { uid, bytes, holders } = segment;
@@ -142,12 +142,6 @@ impl Layout {
         });
         worthwhile.max_by_key(|(_, rank)| *rank).map(|(pair, _)| pair)
     }
-}
-
-/// Returns a sort key that is the same on every node and unrelated to a segment's age and partition.
-fn scatter(uid: SegmentUid) -> u64 {
-    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
-    (uid.partition_id.0.wrapping_mul(GOLDEN_RATIO) ^ uid.number).wrapping_mul(GOLDEN_RATIO)
 }
 
 #[cfg(test)]

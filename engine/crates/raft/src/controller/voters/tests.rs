@@ -67,7 +67,7 @@ impl Scene {
             |id: &RaftId| (*id, (!self.behind.contains(id)).then(|| LogId::new(LeaderId { term: 0, node_id: 0 }, 0)));
         metrics.replication = Some(self.members.keys().map(progress).collect());
         let live = self.state.nodes.keys().filter(|id| !self.down.contains(&id.0)).map(|id| (*id, 0)).collect();
-        plan(&self.state, &metrics, &Leases { live, full: self.full.clone() }, |_| self.has_waited)
+        plan(&self.state, &metrics, &Leases { live, full: self.full.clone(), ..Leases::default() }, |_| self.has_waited)
     }
 }
 

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_broker::Broker;
+use walrus_common::types::Offset;
 use walrus_context::access::quotas::QuotaKind;
 use walrus_context::budget::Budget;
 use walrus_partitions::fetched_bytes::{Distance, Hop};
@@ -33,8 +34,8 @@ use self::entry::Slot;
 use self::find::Finder;
 pub(super) use self::read::code_of;
 use self::read::{PartitionData, read};
-use self::referral::DistantClient;
 pub(super) use self::referral::Referrals;
+use self::referral::{Direction, ReferableClient};
 pub(super) use self::session::KeptFetch;
 use self::session::Scope;
 use self::state::{FetchState, Found};
@@ -55,6 +56,8 @@ const ROLLOVER_TIMEOUT: Duration = Duration::from_millis(200);
 /// While reply memory is scarce, a response that has reached this size gets no records from further partitions. If the
 /// client were slow, those records would only be released from memory and read again.
 const SCARCE_REPLY_BYTES: usize = 512 << 10;
+/// From this version on, a response can refer the client to another node.
+const REFERRAL_VERSION: i16 = 11;
 /// From this version on, a request has topic ids instead of names.
 const TOPIC_ID_VERSION: i16 = 13;
 
@@ -77,16 +80,16 @@ impl Connection {
         let port = Arc::clone(&self.channel.port);
         let distance = broker.log.distance_to(sent.rack_id);
         let mut fetch = Fetch::new(&broker, &self.channel, &mut kept.state, &sent, has_topic_ids);
-        match distance {
-            Distance::SameRack => fetch.reader = Reader::NearbyConsumer,
-            Distance::OtherRack => {
-                let listener = &port.name;
-                fetch.distant = Some(DistantClient { rack: sent.rack_id, listener, referrals: &self.referrals });
-            }
-            Distance::Unknown => {}
+        if distance == Distance::SameRack {
+            fetch.reader = Reader::NearbyConsumer;
+        }
+        if request.header.version >= REFERRAL_VERSION {
+            let referrals = &mut self.referrals;
+            fetch.referable = Some(ReferableClient { rack: sent.rack_id, listener: &port.name, referrals });
         }
 
         let mut found = fetch.run(&mut self.channel).await?;
+        fetch.read_ahead(&found);
         let Fetch { memory, waited, .. } = fetch;
 
         found.iter().for_each(|(_, found)| found.count_as_consumed());
@@ -129,8 +132,7 @@ struct Fetch<'a> {
     pub isolation: Isolation,
     pub zero_copy: bool,
     pub reader: Reader,
-    /// Set if the client may be better served by a follower.
-    pub distant: Option<DistantClient<'a>>,
+    pub referable: Option<ReferableClient<'a>>,
     /// The user's share of the reply memory.
     pub replies: Arc<Budget>,
     /// Covers the records that were read. A request reserves none while it waits for records.
@@ -165,7 +167,7 @@ impl<'a> Fetch<'a> {
             isolation: isolation(request.isolation_level),
             zero_copy: channel.can_send_files(),
             reader: Reader::KafkaConsumer,
-            distant: None,
+            referable: None,
             replies: Arc::clone(&channel.memory.replies),
             memory: ReplyMemory::default(),
             waited: Duration::ZERO,
@@ -228,6 +230,15 @@ impl<'a> Fetch<'a> {
                     has_capacity = false;
                     self.deadline = Instant::now();
                 }
+            }
+        }
+    }
+
+    /// Starts to relay the records that follow those in the response.
+    fn read_ahead(&self, found: &Found) {
+        for (_, found) in found.iter().filter(|(_, found)| found.is_truncated(self.isolation)) {
+            if let (Some((partition, next)), Some(source)) = (&found.next, &found.source) {
+                self.broker.log.read_ahead(partition, *next, source.max_bytes, &self.replies);
             }
         }
     }
@@ -298,13 +309,24 @@ impl<'a> Fetch<'a> {
         };
         self.state.watch(slot, &partition);
         let position = self.state.entry(slot).position();
-        let follower = self.distant.and_then(|client| client.follower(&self.broker.log, &partition, position.offset));
-        // Read no records if the client is referred to a follower, because librdkafka drops records that come with a
-        // preferred read replica.
-        let capacity = capacity.filter(|_| follower.is_none());
-        let mut found =
-            read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, self.reader).await;
-        found.preferred_follower = follower.filter(|_| found.code == Code::None);
+        let log = &self.broker.log;
+        let Direction { referral, high_watermark } = match (&mut self.referable, u64::try_from(position.offset)) {
+            (Some(client), Ok(offset)) => client.direct(log, &partition, Offset(offset)).await,
+            _ => Direction::default(),
+        };
+
+        // Read no records if the client is referred, because librdkafka drops records that come with a preferred read
+        // replica.
+        let capacity = capacity.filter(|_| referral.is_none());
+        let reader = if high_watermark.is_some() { Reader::ReferredConsumer } else { self.reader };
+        let mut found = read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, reader).await;
+        if found.code == Code::None {
+            found.referral = referral;
+            if let Some(high_watermark) = high_watermark {
+                found.offsets.advance_to(high_watermark, partition.is_transactional());
+            }
+        }
+
         self.state.entry_mut(slot).record_read(&found, capacity.is_some());
         found
     }

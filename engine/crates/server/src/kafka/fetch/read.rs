@@ -6,13 +6,14 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use walrus_broker::Broker;
 use walrus_common::records::RecordFormat;
-use walrus_common::types::{NodeId, Offset};
+use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_partitions::partition::{Partition, Route};
 use walrus_partitions::read::{Isolation, PartitionVersion, ReadError, ReadRequest, ReadResult, Reader};
 use walrus_store::RecordBytes;
 
 use super::holes::read_past_holes;
+use super::referral::Referral;
 use crate::kafka::errors::Code;
 use crate::kafka::leader_wait::LeaderWait;
 use crate::kafka::messages::records::{AbortedTransaction, FetchPartition, LeaderIdAndEpoch};
@@ -50,6 +51,14 @@ pub(super) struct PartitionOffsets {
 }
 
 impl PartitionOffsets {
+    /// Takes over the leader's high watermark. Without transactions, that is the last stable offset too.
+    pub(super) fn advance_to(&mut self, high_watermark: Offset, is_transactional: bool) {
+        self.high_watermark = self.high_watermark.max(high_watermark.0 as i64);
+        if !is_transactional {
+            self.last_stable_offset = self.high_watermark;
+        }
+    }
+
     /// Returns the offset up to which a consumer may read.
     pub(super) fn end(self, isolation: Isolation) -> i64 {
         if isolation == Isolation::ReadCommitted { self.last_stable_offset } else { self.high_watermark }
@@ -76,7 +85,7 @@ pub(super) struct PartitionData {
     /// The partition and the offset behind `records`. `None` unless a read has succeeded.
     pub(super) next: Option<(Arc<Partition>, Offset)>,
     /// The node that the client should fetch from instead. There are no records then.
-    pub(super) preferred_follower: Option<NodeId>,
+    pub(super) referral: Option<Referral>,
 }
 
 impl PartitionData {
@@ -91,7 +100,7 @@ impl PartitionData {
             has_added_marker: false,
             source: None,
             next: None,
-            preferred_follower: None,
+            referral: None,
         }
     }
 
@@ -138,14 +147,14 @@ impl PartitionData {
             has_added_marker: false,
             source,
             next,
-            preferred_follower: None,
+            referral: None,
         }
     }
 
-    /// Returns false for an error or a referral to a follower. Either one ends the fetch's wait at once, and is
+    /// Returns false for an error or a referral. Either one ends the fetch's wait at once, and is
     /// included in an incremental response even if the previous response had it too.
     pub(super) fn is_served(&self) -> bool {
-        self.code == Code::None && self.preferred_follower.is_none()
+        self.code == Code::None && self.referral.is_none()
     }
 
     pub(super) fn bytes(&self) -> usize {

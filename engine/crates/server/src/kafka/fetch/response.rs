@@ -83,7 +83,7 @@ fn read_partition(index: i32, found: &mut PartitionData) -> FetchablePartitionRe
         error_code: found.code,
         current_leader: Tagged(found.leader.take()),
         aborted_transactions: std::mem::take(&mut found.aborted),
-        preferred_read_replica: found.preferred_follower.map_or(-1, broker_id),
+        preferred_read_replica: found.referral.map_or(-1, |referral| broker_id(referral.to)),
         records: Records { bytes: found.bytes() },
         ..idle_partition(index, found.offsets)
     }

@@ -10,7 +10,8 @@ use crate::rpc::{Reply, Request};
 
 #[test]
 fn commands() {
-    golden::check::<Command>(golden::fixture!("commands.json"));
+    // The fixture has every rotation. But serde also lists the alias `balance`, which is never written.
+    golden::check_except::<Command>(golden::fixture!("commands.json"), &["load"]);
 }
 
 #[test]
@@ -43,8 +44,8 @@ fn rpc_replies() {
 
 #[test]
 fn snapshot() {
-    // The fixture of the commands has all entities of quotas, and all variants of the enums in an ACL.
-    let partial = ["Topic", "Literal", "Read", "Allow", "ClientId"];
+    // The fixture of the commands has all rotations and entities of quotas, and all variants of the enums in an ACL.
+    let partial = ["Topic", "Literal", "Read", "Allow", "ClientId", "load"];
     golden::check_except::<Content>(golden::fixture!("snapshot.json"), &partial);
 }
 
