@@ -133,7 +133,9 @@ impl RaftNode {
         let mut majority = Duration::ZERO;
         if own.longest() >= SLOW && !self.is_alone() {
             let voters = self.voters().into_iter().map(node_of).collect_ordered();
-            majority = self.delays.majority_delay(self.node_id, &voters);
+            // Until the others have answered, the only report may be the last one of a node that has just recovered. It
+            // must not earn this node a long lease. If the majority really is slower than this node, its members say so.
+            majority = self.delays.majority_delay(self.node_id, &voters).min(own.longest());
             for node_id in self.view.read(|state| state.nodes.keys().copied().collect::<Vec<_>>()) {
                 if node_id != self.node_id && self.delays.0.lock().asked.insert(node_id) {
                     let request = Request::Delays { own, majority_ms: to_ms(majority) };
