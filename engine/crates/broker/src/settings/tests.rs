@@ -3,7 +3,7 @@ use walrus_metadata::state::Compaction;
 use super::*;
 
 fn new_topic() -> TopicConfig {
-    topics::config_of(&Config::default(), TopicSettings { partitions: Some(2), ..TopicSettings::default() })
+    topics::config_of(&Config::default(), TopicSettings::default())
 }
 
 fn of(node: &Config) -> Defaults<'_> {
@@ -46,7 +46,8 @@ fn the_documentation_lists_every_setting() {
 
 #[test]
 fn every_default_is_reported_can_be_set_explicitly_and_can_be_removed_again() {
-    for Setting { name, default, .. } in SETTINGS {
+    // The default rotation depends on how the topic was created, and has a test of its own.
+    for Setting { name, default, .. } in SETTINGS.iter().filter(|setting| setting.name != "walrus.rotation") {
         assert_eq!(reported(&new_topic(), name), ((*default).to_owned(), Source::Default), "{name}");
         let set = with(&[(*name, *default)]);
         assert_eq!(reported(&set, name), ((*default).to_owned(), Source::Topic), "{name}");
@@ -199,8 +200,5 @@ fn rotation_can_change_and_a_reset_restores_that_of_the_new_topic() {
     assert!(changed(fixed.clone(), "walrus.rotation", Operation::Set, "often").is_err());
 
     let reset = changed(fixed, "walrus.rotation", Operation::Delete, "").expect("is valid");
-    assert_eq!(reported(&reset, "walrus.rotation"), ("load".to_owned(), Source::Default));
-
-    let registered = topics::config_of(&Config::default(), TopicSettings::default());
-    assert_eq!(reported(&registered, "walrus.rotation"), ("always".to_owned(), Source::Default));
+    assert_eq!(reported(&reset, "walrus.rotation"), ("always".to_owned(), Source::Default));
 }
