@@ -60,6 +60,8 @@ struct State {
     damaged: BTreeSet<String>,
     /// The objects that are missing until the faults end.
     withheld: BTreeMap<String, Bytes>,
+    /// The objects that were withheld, and are back.
+    returned: BTreeSet<String>,
 }
 
 /// The store that all nodes share.
@@ -82,6 +84,7 @@ impl SimBucket {
             late: Vec::new(),
             damaged: BTreeSet::new(),
             withheld: BTreeMap::new(),
+            returned: BTreeSet::new(),
         };
         Arc::new(SimBucket {
             memory: MemoryObjects::default(),
@@ -101,11 +104,13 @@ impl SimBucket {
         let mut state = self.state.lock();
         state.has_faults = has_faults;
         state.next_outage = sim::elapsed() + state.rng.ms(0, 4000);
-        self.memory.contents().append(&mut state.withheld);
+        let State { withheld, returned, .. } = &mut *state;
+        returned.extend(withheld.keys().cloned());
+        self.memory.contents().append(withheld);
     }
 
-    /// Sometimes loses a manifest for good, or one of its `segments` until the faults end. No node may give up on that
-    /// one, since only an operator can know that it will not return.
+    /// Sometimes loses a manifest for good, or one of its `segments` until the faults end. If that one is evicted, no
+    /// node may give up on it, since only an operator can know that it will not return.
     pub fn lose_sometimes(&self, manifest: &str, segments: &[String]) {
         let mut state = self.state.lock();
         let draw = state.rng.below(LOSS_ODDS);
@@ -135,6 +140,10 @@ impl SimBucket {
 
     pub fn is_withheld(&self, key: &str) -> bool {
         self.state.lock().withheld.contains_key(key)
+    }
+
+    pub fn has_returned(&self, key: &str) -> bool {
+        self.state.lock().returned.contains(key)
     }
 
     /// Returns true if the store has not kept what was written under this key.
