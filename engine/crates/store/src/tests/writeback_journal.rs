@@ -265,19 +265,27 @@ fn after_a_power_failure_the_journal_is_kept_until_a_replay_succeeds() {
 }
 
 #[test]
-fn after_a_process_crash_each_copied_segment_is_fsynced_or_suspect() {
-    let mut fixture = Fixture::new(2);
+#[cfg(target_os = "linux")]
+fn after_a_process_crash_a_copied_segment_is_suspect_only_if_its_replay_fails() {
+    let mut fixture = Fixture::new(3);
     fixture.trickle();
     fixture.append();
-    let broken = fixture.store.running.shared.files.path(cached(2).uid);
+    let [closed, unwritable] = [2, 3].map(|partition| fixture.store.running.shared.files.path(cached(partition).uid));
     crash(fixture.store);
-    std::fs::remove_file(&broken).and_then(|()| std::fs::create_dir(&broken)).unwrap();
+    let aside = fixture.dir.path().join("aside");
+    std::fs::rename(&closed, &aside).and_then(|()| std::fs::create_dir(&closed)).unwrap();
+    std::fs::remove_file(&unwritable).and_then(|()| std::os::unix::fs::symlink("/dev/full", &unwritable)).unwrap();
+
     let (store, _) = store_on(fixture.dir.path());
     let shared = &store.running.shared;
     let outcome =
         |partition| (shared.flushed.lock().has(cached(partition).uid), shared.is_suspect(cached(partition).uid));
-    assert_eq!([1, 2].map(outcome), [(true, false), (false, true)]);
-    expect(&store.recover(cached(1)).unwrap().0, 0..2);
+    assert_eq!([1, 2, 3].map(outcome), [(true, false), (false, false), (false, true)]);
+
+    std::fs::remove_dir(&closed).and_then(|()| std::fs::rename(&aside, &closed)).unwrap();
+    for partition in [1, 2] {
+        expect(&store.recover(cached(partition)).unwrap().0, 0..2);
+    }
 }
 
 #[test]
