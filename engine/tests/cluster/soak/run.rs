@@ -44,6 +44,8 @@ const PROGRESS_RECORDS: u64 = 200;
 const RESUME_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time without acknowledged writes while a quorum is available.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// A run of this length must have moved a partition for pressure. Otherwise it has not tested placement.
+const MOVES_EXPECTED_AFTER: Duration = Duration::from_secs(10 * 60);
 /// Maximum number of violations printed per topic.
 const SHOWN: usize = 5;
 
@@ -96,6 +98,7 @@ pub fn run(options: &Options) {
         options.seed,
         report.violations
     );
+    assert!(report.moves > 0 || options.duration < MOVES_EXPECTED_AFTER, "no partition moved for pressure");
 }
 
 /// Runs the main loop. Returns `None` without the required privileges or an S3 server.
