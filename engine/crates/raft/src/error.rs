@@ -118,8 +118,10 @@ pub enum MetadataError {
          other nodes connect)"
     )]
     OutOfReach(String),
-    /// A running node already has this node id.
-    #[error("node id {0} belongs to a node that is running; choose another --node-id")]
+    /// Another process has this node id, and its lease has not expired.
+    #[error(
+        "another process holds the lease of node id {0}; unless that one has just stopped, choose another --node-id"
+    )]
     NodeIdInUse(NodeId),
     /// The node belongs to a multi-node cluster but has no peer listener.
     #[error("this node is a member of a cluster, but cannot listen on {0}; choose another --raft-host or --raft-port")]

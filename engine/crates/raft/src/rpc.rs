@@ -125,7 +125,9 @@ pub(crate) enum Rejection {
     NotRegistered,
     #[error("too few live nodes ({live}, need {needed})")]
     TooFewNodes { needed: usize, live: usize },
-    #[error("node id {0} belongs to a node that is running; choose another --node-id")]
+    #[error(
+        "another process holds the lease of node id {0}; unless that one has just stopped, choose another --node-id"
+    )]
     NodeIdInUse(NodeId),
     /// The node is not reachable at its advertised address. Registering it would add a member that cannot take part.
     #[error("{}", MetadataError::OutOfReach(.0.clone()))]
