@@ -66,7 +66,7 @@ fn every_workload_runs_in_every_profile_on_request() {
 fn a_profile_may_take_some_cases_of_a_workload() {
     let plan = plan("reference", &["scaling"], &[]);
     let points: Vec<(u32, u32)> = plan.blocks.iter().map(|b| (b.case.producers, b.case.topics)).collect();
-    assert_eq!(points, [(10, 10), (10, 1000)]);
+    assert_eq!(points, [(10, 1000)]);
 }
 
 #[test]
@@ -86,21 +86,19 @@ fn a_system_runs_every_case_that_it_can_and_gives_a_reason_for_the_others() {
 }
 
 #[test]
-fn the_same_writes_run_on_both_brokers_under_both_clients_and_on_both_libraries() {
-    let rows = ["walrus-kafka/light-tuned", "kafka/light-tuned", "walrus-kafka/tuned", "kafka/tuned"];
-    let rows = rows.into_iter().chain(["walrus-embedded/tuned", "rocksdb/batch-tuned"]);
-    for (profile, workloads) in [
-        ("quick", &["writes-burst", "writes-synced"][..]),
-        ("reference", &["writes-burst", "writes-synced", "sustained"]),
+fn the_same_writes_run_on_both_brokers_and_on_both_libraries() {
+    let light = ["walrus-kafka/light-tuned", "kafka/light-tuned", "walrus-embedded/tuned", "rocksdb/batch-tuned"];
+    let both_clients = [&light[..], &["walrus-kafka/tuned", "kafka/tuned"]].concat();
+    for (profile, workload, rows) in [
+        ("quick", "writes-burst", &both_clients[..]),
+        ("quick", "writes-synced", &both_clients),
+        ("reference", "writes-burst", &both_clients),
+        ("reference", "writes-synced", &light),
+        ("reference", "sustained", &light),
+        ("reference", "record-sizes", &light),
     ] {
-        let blocks = plan(profile, &[], &[]).blocks;
-        for workload in workloads {
-            let block = blocks.iter().find(|block| block.workload == *workload).unwrap();
-            assert!(
-                rows.clone().all(|row| block.rows.contains(&RowName::parse(row).unwrap())),
-                "{profile}, {workload}"
-            );
-        }
+        let block = plan(profile, &[], &[]).blocks.into_iter().find(|block| block.workload == workload).unwrap();
+        assert!(rows.iter().all(|row| block.rows.contains(&RowName::parse(row).unwrap())), "{profile}, {workload}");
     }
 }
 
@@ -205,17 +203,15 @@ fn the_baseline_profile_runs_no_ceilings() {
 fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() {
     let all = [
         ("transactions", 2),
-        ("compaction", 2),
-        ("quiet-partitions", 2),
-        ("codecs", 4),
-        ("typical-tiered", 1),
+        ("compaction", 1),
+        ("quiet-partitions", 1),
+        ("codecs", 2),
         ("queue", 4),
         ("sustained", 2),
         ("failover", 2),
-        ("transactions-slow-fsync", 2),
-        ("queue-slow-fsync", 4),
-        ("offsets-slow-fsync", 1),
-        ("trickle-slow-fsync", 1),
+        ("transactions-slow-fsync", 1),
+        ("record-sizes", 5),
+        ("offered-rates", 6),
         ("trickle", 1),
         ("memory-limits", 6),
     ];
@@ -240,8 +236,8 @@ fn the_tiered_workload_differs_from_the_local_backlog_only_in_its_bucket() {
 #[test]
 fn a_workload_with_a_slow_fsync_differs_in_nothing_else_and_has_a_broker_of_its_own() {
     for name in ["transactions", "queue"] {
-        let usual = plan("reference", &[name], &[]).blocks;
-        let slow = plan("reference", &[&format!("{name}-slow-fsync")], &[]).blocks;
+        let usual = plan("quick", &[name], &[]).blocks;
+        let slow = plan("quick", &[&format!("{name}-slow-fsync")], &[]).blocks;
         assert_eq!(usual.len(), slow.len());
         for (usual, slow) in usual.iter().zip(&slow) {
             assert_eq!(Case { slow_fsync: true, ..untitled(usual) }, untitled(slow));

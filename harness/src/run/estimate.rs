@@ -254,7 +254,7 @@ mod tests {
         assert!(quick.seconds < 900.0, "{} s", quick.seconds);
         assert!(quick.written_bytes > 1e9);
         assert!(estimate("smoke").seconds < 600.0, "{} s", estimate("smoke").seconds);
-        assert!(estimate("reference").seconds < 14_400.0, "{} s", estimate("reference").seconds);
+        assert!(estimate("reference").seconds < 10_800.0, "{} s", estimate("reference").seconds);
     }
 
     #[test]
