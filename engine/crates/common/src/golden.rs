@@ -4,9 +4,9 @@
 //! `#[serde(default)]` field silently loads as its default. Each type has one fixture: a JSON array of values, in which
 //! every variant occurs and every field has a non-default value at least once.
 //!
-//! While the [feature level](crate::level) is not released, a format may change. Edit the names and add the values in
-//! its JSON fixture, and run the tests with `UPDATE_GOLDEN=1`. That rewrites every fixture as the code now writes it.
-//! Once the level is released, its values must stay: keep an old name with a `rename` attribute, and only add values.
+//! The values of a released [feature level](crate::level) must stay: keep an old name with a `rename` attribute, and
+//! only add values. After adding one, run the tests with `UPDATE_GOLDEN=1`, which rewrites every fixture as the code
+//! now writes it. `make check SUITE=upgrade` fails if a fixture has lost a value of the previous release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -7,10 +7,9 @@
 //!
 //! | Level | Release | Adds |
 //! |---|---|---|
-//! | 6 | 0.6.0, not released yet | Everything |
+//! | 6 | 0.6.0 | Everything |
 //!
-//! Compatibility starts with level 6, whose formats may change freely until it is released. Levels 1 to 5 belong to
-//! 0.5.0 and earlier, whose nodes and files are refused.
+//! Compatibility starts with level 6. Levels 1 to 5 belong to 0.5.0 and earlier, whose nodes and files are refused.
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 

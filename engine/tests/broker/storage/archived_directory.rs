@@ -1,7 +1,7 @@
-//! An archived data directory opens with its records, settings and offsets intact.
+//! The archived data directory of each feature level opens with its records, settings and offsets intact.
 //!
-//! The archive of a released feature level never changes. Until the level is released, write it again after a change of
-//! format, with `UPDATE_GOLDEN=1 cargo test --test broker archived_directory`.
+//! The archive of a released level never changes. `UPDATE_GOLDEN=1 cargo test --test broker archived_directory` writes
+//! that of the newest level only if it is missing, so delete it after changing a format of an unreleased level.
 
 use std::fs;
 use std::io::Write;
@@ -20,6 +20,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::{Compression, RecordBatchDecoder};
 use serde_json::{Value, json};
+use walrus_common::level::Levels;
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_common::records::kafka::HEADER_BYTES;
 use walrus_testkit::compression::with_records;
@@ -30,17 +31,23 @@ use walrus_testkit::text::RawClient;
 
 use crate::support::TestBroker;
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/broker/storage/golden/data.tar.gz");
+const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/broker/storage/golden");
 const REGISTER_SYNCED: &str = "REGISTER synced durability=synced segment_entries=40 retention_bytes=1073741824";
 
 #[test]
 fn opens_with_records_settings_and_offsets_intact() {
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        write_archive();
+    let archive_of = |level| Path::new(ARCHIVES).join(format!("level-{level}.tar.gz"));
+    let newest = archive_of(Levels::SUPPORTED.max.0);
+    if std::env::var_os("UPDATE_GOLDEN").is_some() && !newest.exists() {
+        write_archive(&newest);
     }
 
+    (Levels::SUPPORTED.min.0..=Levels::SUPPORTED.max.0).for_each(|level| check_archive(&archive_of(level)));
+}
+
+fn check_archive(archive: &Path) {
     let mut broker = TestBroker::start_with(|config| {
-        unpack(&config.data_dir);
+        unpack(archive, &config.data_dir);
         // The groups in the archive must not expire as it ages.
         config.group_retention_ms = 0;
     });
@@ -60,7 +67,7 @@ fn opens_with_records_settings_and_offsets_intact() {
 }
 
 /// Archives the directory of a killed broker. Some of its metadata is in a snapshot, and the rest only in the Raft log.
-fn write_archive() {
+fn write_archive(archive: &Path) {
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &[]);
     let client = &mut RawClient::connect(broker.address);
@@ -94,8 +101,8 @@ fn write_archive() {
     commit_offsets(client);
 
     drop(broker);
-    fs::create_dir_all(Path::new(ARCHIVE).parent().expect("a directory")).expect("is created");
-    let status = Command::new("tar").args(["-czf", ARCHIVE, "-C"]).arg(dir.path()).arg(".").status();
+    fs::create_dir_all(ARCHIVES).expect("is created");
+    let status = Command::new("tar").arg("-czf").arg(archive).arg("-C").arg(dir.path()).arg(".").status();
     assert!(status.expect("tar runs").success());
 }
 
@@ -160,8 +167,8 @@ fn commit_offsets(client: &RawClient) {
 }
 
 /// Unpacks the archive so that it looks like a process crash on this machine, not a power loss.
-fn unpack(dir: &Path) {
-    let status = Command::new("tar").args(["-xzmf", ARCHIVE, "-C"]).arg(dir).status();
+fn unpack(archive: &Path, dir: &Path) {
+    let status = Command::new("tar").arg("-xzmf").arg(archive).arg("-C").arg(dir).status();
     assert!(status.expect("tar runs").success());
     let path = dir.join("store.json");
     let mut store: Value = serde_json::from_slice(&fs::read(&path).expect("store.json exists")).expect("JSON");
