@@ -72,7 +72,12 @@ fn every_line_has_a_ratio_and_the_overview_has_every_workload_that_loses() {
     for results in [reference(), load(&fixture::full())] {
         let card = Scorecard::of(&View::of(&results));
         let shown = card.overview().lines;
-        assert!(shown.len() < card.lines.len() && card.compared().all(|line| line.ratio.is_some()));
+        assert!(shown.len() < card.lines.len());
+        for line in card.compared() {
+            // A row that failed or ran out of memory has a cell, but no value to divide.
+            let has_values = line.cells[..2].iter().flatten().all(|cell| !cell.rounds.is_empty());
+            assert_eq!(line.ratio.is_some(), has_values, "{line:?}");
+        }
         for loss in card.lines.iter().filter(|line| line.is_loss()) {
             assert!(shown.iter().any(|line| line.is_loss() && line.workload() == loss.workload()), "{loss:?}");
             assert!(loss.verdict().is_none() || shown.iter().any(|line| line.source == loss.source), "{loss:?}");
