@@ -45,8 +45,7 @@ REV ?= 90cfe28b
 BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
 # The revision of the latest release. The suite `upgrade` rolls a cluster from it to the working tree and back.
-# It is empty until 0.6.0, the first release that later ones are compatible with.
-PREVIOUS_RELEASE :=
+PREVIOUS_RELEASE := 4dea6baf
 
 # Local cluster options: make cluster-bootstrap NODES=5 SECURE=1, make cluster-kill N=2
 NODES ?=
