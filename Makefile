@@ -12,7 +12,9 @@ NATIVE := $(TARGET)/native-$(shell sh scripts/cpu-tag.sh)
 
 # Benchmark options: make bench-all SYSTEMS=walrus,kafka PROFILE=smoke BENCH_DIR=/mnt/data
 SYSTEMS ?=
-PROFILE ?= quick
+# Start the brokers on other machines, over ssh: make bench-all HOSTS=hosts.toml
+HOSTS :=
+PROFILE ?= $(if $(HOSTS),hosts,quick)
 BENCH_DIR ?=
 OUT ?=
 # Built-in workloads or files, and parameters that replace theirs: WORKLOAD=orders.toml SET="partitions=8 codec=lz4,zstd"
@@ -29,11 +31,19 @@ RUN_OPTIONS = $(if $(WORKLOAD),--workload '$(WORKLOAD)') $(foreach setting,$(SET
   $(if $(BENCH_DIR),--bench-dir $(BENCH_DIR)) $(if $(OUT),--out $(OUT))
 # Measure running Kafka-compatible clusters instead: make bench-all BOOTSTRAP=a:9092,b:9092 REPLICAS=3
 # Compare two, with optional names: make bench-all BOOTSTRAP="old=a:9092,b:9092 new=c:9092,d:9092"
+# With TLS or a login, add a client.properties to a cluster: make bench-all BOOTSTRAP=a:9093@client.properties
 # These two are read only from the command line, so that an exported BOOTSTRAP cannot load a production cluster.
 BOOTSTRAP :=
 REPLICAS :=
 ifneq ($(if $(BOOTSTRAP),$(SYSTEMS),$(REPLICAS)),)
 $(error $(if $(BOOTSTRAP),BOOTSTRAP replaces SYSTEMS; give only one of them,REPLICAS applies only together with BOOTSTRAP))
+endif
+
+ifneq ($(and $(HOSTS),$(BOOTSTRAP)),)
+$(error HOSTS starts brokers, and BOOTSTRAP measures running ones; give only one of them)
+endif
+ifneq ($(and $(HOSTS),$(filter reference,$(PROFILE))$(filter bench-baseline,$(MAKECMDGOALS))),)
+$(error HOSTS works only with bench-all, and not with the profile reference, which is compiled for this CPU)
 endif
 
 ifneq ($(and $(filter bench-all bench-baseline bench-micro setup test-benchmark,$(MAKECMDGOALS)),$(filter-out Linux,$(shell uname))),)
@@ -102,7 +112,7 @@ endif
 # Compile only the drivers of the selected systems.
 comma := ,
 # Remote clusters need the same client as walrus-kafka, and no broker.
-BUILT := $(if $(BOOTSTRAP),walrus-kafka,$(SYSTEMS))
+BUILT := $(if $(BOOTSTRAP),walrus-kafka,$(or $(SYSTEMS),$(if $(HOSTS),walrus$(comma)walrus-kafka$(comma)kafka)))
 chosen = $(if $(BUILT),$(findstring $(comma)$(1),$(comma)$(BUILT)),yes)
 speaks_kafka = $(shell grep -ls '^protocol = "kafka"' $(patsubst %,drivers/systems/%/system.toml,$(subst $(comma), ,$(SYSTEMS))))
 # The libraries for TLS and for S3 take minutes to compile, so a run gets them only if its parameters ask for them.
@@ -111,8 +121,9 @@ PROFILE_FILE = $(firstword $(wildcard $(PROFILE) harness/profiles/$(PROFILE).tom
 WORKLOADS = $(or $(subst $(comma), ,$(WORKLOAD)),$(shell sed -n 's/^workload = "\(.*\)"/\1/p' $(PROFILE_FILE)))
 WORKLOAD_FILES = $(wildcard $(filter %.toml,$(WORKLOADS)) $(WORKLOADS:%=harness/workloads/%.toml))
 wanted = $(shell printf '%s\n' $(SET:%='%') | grep -Ehs '^ *$(1) *=[^\#]*true' - $(PROFILE_FILE) $(WORKLOAD_FILES))
-runs = $(if $(BOOTSTRAP),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(if $(call wanted,$(1)),1)))
-TLS := $(call runs,tls)
+runs = $(if $(BOOTSTRAP)$(HOSTS),,$(if $(call chosen,kafka)$(call chosen,walrus-kafka),$(if $(call wanted,$(1)),1)))
+# The prebuilt librdkafka has TLS and SCRAM anyway.
+TLS := $(or $(call runs,tls),$(if $(findstring @,$(BOOTSTRAP)),$(if $(filter source,$(LIBRDKAFKA)),1)))
 TIERED := $(call runs,tiered)
 UPSTREAM := $(if $(BUILT),$(call chosen,upstream),$(shell grep -ls '"upstream' $(PROFILE_FILE) $(WORKLOAD_FILES)))
 FEATURES := $(strip $(if $(call chosen,kafka)$(call chosen,walrus-kafka)$(if $(SYSTEMS),$(speaks_kafka)),kafka) $(if $(call chosen,rocksdb),rocksdb) $(if $(TLS),tls) $(if $(UPSTREAM),upstream))
@@ -126,10 +137,10 @@ PLAIN  = CARGO_TARGET_DIR=$(TARGET) cargo
 QUOTED := $(filter reference,$(PROFILE))
 TUNED  = RUSTFLAGS="-C target-cpu=native" CARGO_TARGET_DIR=$(NATIVE) cargo
 HARNESS = $(if $(QUOTED),$(NATIVE)/packaged,$(TARGET)/measure)/harness
-ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-benches --exclude walrus-drivers --exclude walrus-harness --exclude walrus-worker
+ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-benches --exclude walrus-drivers --exclude walrus-harness --exclude walrus-ssh --exclude walrus-worker
 # The slow tests mostly wait for timeouts, and each cluster has loopback addresses of its own.
 SLOW_THREADS ?= 4
-DRIVER_FEATURES = walrus-drivers/kafka,walrus-drivers/rocksdb,walrus-drivers/upstream$(if $(TLS),$(comma)walrus-drivers/tls)
+DRIVER_FEATURES = walrus-drivers/kafka,walrus-drivers/rocksdb,walrus-drivers/upstream$(if $(TLS),$(comma)walrus-harness/tls)
 SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
 # An optimised build pays off only for many seeds.
 SIM_LONG = $(SIM) --profile sim
@@ -167,7 +178,7 @@ manifest: ## Generate deploy/kubernetes.yaml from the Helm chart (needs Python a
 
 clean: ## Remove build outputs and unpublished benchmark results
 	$(PLAIN) clean
-	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name design ! -name method ! -name scale ! -name machines ! -name README.md ! -name index.html -exec rm -rf {} +
+	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name design ! -name method ! -name scale ! -name machines ! -name index.html -exec rm -rf {} +
 
 ##@ Local cluster
 
@@ -193,20 +204,19 @@ test: ## Run the quick unit tests and single-node tests (needs only Rust)
 	$(if $(filter 2,$(shell nproc 2> /dev/null)),RUST_TEST_THREADS=$(or $(RUST_TEST_THREADS),3)) $(ENGINE_TESTS)
 
 # `make test` skips the tests marked `#[ignore = "slow"]`, and the programs with `test = false` in engine/Cargo.toml.
-test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python 3.11, Java, micromamba)
+test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python, Java, micromamba)
 	$(ENGINE_TESTS) --lib --test broker --test clients --test in_process -- --ignored --test-threads=$(SLOW_THREADS)
 	$(ENGINE_TESTS) --test metadata --test cluster -- --test-threads=$(SLOW_THREADS)
 	@if [ "$$(uname)" = Linux ]; then $(SIM); else echo "SKIPPED: the simulation needs Linux's /proc"; fi
-	@if python3 -c 'import tomllib' 2> /dev/null; then \
-	  (cd tla/tools && python3 -m unittest -q test_tlc) && python3 tla/tools/tlc.py small --skip-recorded --skip-if-missing; \
-	else echo "SKIPPED: the TLA+ specifications need Python 3.11"; fi
+	cd tla/tools && python3 -m unittest -q test_tlc
+	python3 tla/tools/tlc.py small --skip-recorded --skip-if-missing
 
 seaweedfs:
 	@scripts/install-seaweedfs.sh
 
 # The profile `dev` checks each crate once and optimises no C code. But if RocksDB is compiled from source, the
 # benchmark's profile avoids compiling it a second time.
-CLIPPY = $(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile $(if $(ROCKSDB_LIB),dev,measure) --workspace
+CLIPPY = $(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile $(if $(ROCKSDB_LIB),dev,measure) --workspace --features walrus-faults/launcher
 # `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need calls of their own. These
 # select the same packages and profile, and therefore check few dependencies again.
 lint: $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
@@ -224,13 +234,14 @@ lint: $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Check formatting, vocabulary, licen
 check: ## Run a suite with real clients, faults or packages: SUITE=damage QUICK=1. Without SUITE, list the suites
 	@$(CHECK) $(GIVEN)
 
+# The test of a secured Walrus needs BINARIES=target/release, after `make build`.
 # Separate calls for the drivers and the harness would build the dependencies twice, with different features.
 test-benchmark: setup harness ## Test the benchmark's harness, and its drivers against Kafka and RocksDB (TLS=1 adds TLS)
-	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-drivers -p walrus-harness -p walrus-worker --features $(DRIVER_FEATURES)
+	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-drivers -p walrus-harness -p walrus-ssh -p walrus-worker --features $(DRIVER_FEATURES)
 
 ##@ Find bugs: simulation, model checking and fault injection
 
-# liveness: three, five and seven nodes, of which a minority stays faulty.
+# liveness: three, five and seven nodes, with a faulty minority, a slow majority or full links.
 # bugs: injects each known bug in turn; the simulation must find it within 1,000 seeds.
 # traces: the simulation records every step, and TLC checks that the specification allows it.
 sim: ## Simulate a cluster: SEEDS=1000, SEED=42 TRACE=1, BUG=<name>, or MODE=liveness, bugs or traces
@@ -282,13 +293,18 @@ needs-root:
 
 ##@ Benchmark
 
-bench-all: $(if $(BOOTSTRAP),probe) setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
+bench-all: $(if $(BOOTSTRAP),probe) $(if $(HOSTS),check-hosts) setup harness ## Benchmark, verify and chart all systems in results/latest/index.html
 	$(HARNESS) run --profile $(PROFILE) $(if $(BOOTSTRAP),,--yes) $(RUN_OPTIONS) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(CONTROL),--control $(CONTROL)) \
-	  $(if $(BOOTSTRAP),--bootstrap '$(BOOTSTRAP)') $(if $(REPLICAS),--replicas $(REPLICAS))
+	  $(if $(BOOTSTRAP),--bootstrap '$(BOOTSTRAP)') $(if $(REPLICAS),--replicas $(REPLICAS)) $(if $(HOSTS),--hosts '$(HOSTS)')
 
-# Rejects a wrong address before the long build.
+# Rejects a wrong address or file before the long build.
 probe: | setup
 	@$(PLAIN) run -q --profile measure -p walrus-probe -- '$(REPLICAS)' '$(BOOTSTRAP)'
+
+# The same for a host that cannot take part. The harness is built only afterwards, also with `make -j`.
+check-hosts: | setup
+	@$(PLAIN) run -q --profile measure -p walrus-ssh -- '$(HOSTS)' $(if $(call chosen,kafka),java)
+harness: | $(if $(HOSTS),check-hosts)
 
 # The baseline needs its own target directory: in a shared one, cargo treats two checkouts of a package as the same
 # package and may leave the wrong binary behind.
@@ -308,8 +324,8 @@ bench-micro: harness ## Time a batch's validation, a write and a rollover, into 
 	@[ ! -e '$(MICRO_OUT)/summary.csv' ] || $(HARNESS) report '$(MICRO_OUT)' > /dev/null
 
 # Each measurement is a module of engine/tests/cluster/measurements, whose comment lists its options.
-MEASUREMENTS := idle many_segments raft_entries rollover_pause starved
-measure: ## Measure a cluster: NAME=idle, many_segments, raft_entries, rollover_pause or starved
+MEASUREMENTS := many_segments starved
+measure: ## Measure a cluster: NAME=many_segments or starved
 	$(SCENARIOS) --ignored --nocapture measurements::$(or $(filter $(MEASUREMENTS),$(NAME)),$(error which one? NAME is one of: $(MEASUREMENTS)))::
 
 # Kafka's jars are downloaded during the build. If that fails, the harness reports Kafka as missing.
@@ -321,7 +337,7 @@ ifneq ($(QUOTED),)
 	$(WITH_JARS) $(TUNED) build $(WITH_LIBRDKAFKA) --profile packaged -p walrus-harness --no-default-features --features "png $(FEATURES)"
 	$(if $(BOOTSTRAP),,@cp $(TARGET)/packaged/walrus $(NATIVE)/packaged/walrus)
 else
-	$(WITH_JARS) $(PLAIN) build $(WITH_LIBRDKAFKA) --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS), walrus-engine/security)$(if $(TIERED), walrus-engine/remote-storage)")
+	$(WITH_JARS) $(PLAIN) build $(WITH_LIBRDKAFKA) --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS),$(if $(BOOTSTRAP),, walrus-engine/security))$(if $(TIERED), walrus-engine/remote-storage)")
 endif
 
 publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html

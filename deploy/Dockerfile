@@ -4,7 +4,7 @@
 # `--build-arg FEATURES=remote-storage` adds tiered storage.
 # With `--build-context binaries=DIR`, nothing is compiled. DIR holds walrus and walrus-cli, and THIRD-PARTY-NOTICES if
 # the image is to be distributed.
-FROM docker.io/library/rust:1.95-slim-bookworm AS build
+FROM docker.io/library/rust:1.100-slim-bookworm AS build
 WORKDIR /walrus
 COPY . .
 ARG FEATURES=

@@ -97,7 +97,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: walrus
-          image: registry.example/walrus:0.6.0
+          image: registry.example/walrus:0.7.0
           imagePullPolicy: IfNotPresent
           args:
             - --security-dir=/etc/walrus/security

@@ -1,7 +1,7 @@
 """Starts, watches and stops a cluster of `walrus` processes on this machine.
 
 cluster.py is its command line, and describes the files and ports. The suites in tests/ use it directly, and subclass
-`Cluster` and `Node` where they need other flags or addresses. It needs only Python 3.10's standard library.
+`Cluster` and `Node` where they need other flags or addresses. It needs only Python's standard library.
 """
 
 import base64

@@ -53,14 +53,16 @@ want() { # want COMMAND PACKAGE…
     shift
     command -v "$command" >/dev/null && return
     packages+=("$@")
-    [[ $command == javac || $command == mvn ]] || can_wait=false
+    [[ $command == javac || $command == mvn || $command == tc ]] || can_wait=false
 }
 want cc gcc libc6-dev
 want make make
+# For the zones of the default run. Only root has /usr/sbin in its PATH on Debian.
+PATH=$PATH:/usr/sbin:/sbin want tc iproute2
 if needs kafka || needs kafka-java; then
-    # Newer releases no longer have JDK 17, and the default JDK of older ones is too old for Kafka.
-    jdk=default-jdk-headless
-    grep -Eqs '^VERSION_CODENAME=(bullseye|focal|jammy)$' /etc/os-release && jdk=openjdk-17-jdk-headless
+    # These releases have no JDK 25. Kafka also runs on 17, and the report names the version.
+    jdk=openjdk-25-jdk-headless
+    grep -Eqs '^VERSION_CODENAME=(bullseye|bookworm|focal)$' /etc/os-release && jdk=openjdk-17-jdk-headless
     want javac "$jdk"
     want mvn maven
 fi
@@ -89,7 +91,7 @@ if [ ${#packages[@]} -gt 0 ]; then
     if ! apt_get "${packages[@]}"; then
         [ -z "${without_maven:-}" ] || echo "$without_maven" >&2
         $can_wait || exit 1
-        echo "setup: continuing without Kafka" >&2
+        echo "setup: continuing without them; the harness says what it skips" >&2
     fi
 fi
 

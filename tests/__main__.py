@@ -18,8 +18,8 @@ from tests.catalog import GROUPS, SUITES, Suite
 # The Debian package of each program whose package has another name.
 PACKAGES = {
     "c++": "g++", "cargo": "Rust", "fsfreeze": "util-linux", "go": "Go", "ip": "iproute2", "java": "default-jdk",
-    "javac": "default-jdk", "mkfs.ext4": "e2fsprogs", "mvn": "maven", "nft": "nftables", "npx": "npm",
-    "nsenter": "util-linux", "setpriv": "util-linux", "setsid": "util-linux", "ss": "iproute2",
+    "javac": "default-jdk", "mkfs.ext4": "e2fsprogs", "mvn": "maven", "nft": "nftables", "node": "nodejs",
+    "npx": "npm", "nsenter": "util-linux", "setpriv": "util-linux", "setsid": "util-linux", "ss": "iproute2",
     "systemd-nspawn": "systemd-container", "tc": "iproute2", "unshare": "util-linux",
 }
 COMMON_OPTIONS = """\
@@ -74,8 +74,8 @@ def read_options(suite: Suite, given: dict[str, str]) -> dict[str, str]:
 
 
 def check_machine(suite: Suite, builds: bool, arguments: list[str]) -> None:
-    if module_of(suite) and sys.version_info < (3, 11):
-        raise Problem(f"{suite.name} needs Python 3.11 or newer, but python3 is {sys.version.split()[0]}")
+    if module_of(suite) and sys.version_info < (3, 15):
+        raise Problem(f"{suite.name} needs Python 3.15 or newer, but python3 is {sys.version.split()[0]}")
     if suite.root and os.geteuid() != 0:
         raise Problem(f"{suite.name} needs root. "
                       f'Run: sudo env "PATH=$PATH" "HOME=$HOME" make check {shlex.join(arguments)}')

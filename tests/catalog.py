@@ -50,13 +50,13 @@ CLIENTS = [
           jars={"kafka": "drivers/kafka/pom.xml"}),
     Suite("kafka-clients", "Run librdkafka's producer and a group during failovers", ("ONLY=group",),
           broker="release", python=True),
-    Suite("leader-changes", "Run three clients through handovers, and time the Java producer", ("ONLY=wait",),
+    Suite("moves", "Run 13 clients while leaders move or nodes stop; some need a JDK, Maven, Go or micromamba",
+          ("QUICK=1", "ONLY=backlog", "CLIENTS=kafkajs,sarama"), broker="release", programs="node npm", python=True),
+    Suite("leader-changes", "Test three clients' use of leader hints and epochs, and time Java's", ("ONLY=wait",),
           broker="release", python=True, jars=CLIENT_JARS, go="leader_changes/franz"),
     Suite("queues", "Run three share consumers through handovers and failovers", ("ONLY=rotations", "CLIENT=java"),
           python=True, jars=CLIENT_JARS, go="queues/franz"),
     Suite("ends", "Run seven clients to the end of mirrored, restored and compacted topics", ("ONLY=sarama",),
-          python=True, jars=CLIENT_JARS, go="ends/go"),
-    Suite("backlogs", "Run seven clients through segments that their leader lacks, and kill a holder", ("ONLY=sarama",),
           python=True, jars=CLIENT_JARS, go="ends/go"),
     Suite("web-uis", "Make the calls behind the pages of Kafka UI and Redpanda Console", ("ONLY=secure", "CLIENT=java"),
           python=True, jars=CLIENT_JARS, go="web_uis/franz"),
@@ -66,7 +66,7 @@ CLIENTS = [
           programs="java javac mvn", python=True),
     Suite("migration", "Mirror topics and groups from a real Kafka, with faults", ("ONLY=groups",), python=True,
           jars={"kafka": "drivers/kafka/pom.xml", "mirror": "tests/exactly_once/pom.xml -P connect,mirror"}),
-    Suite("schemas", "Decode the records of real serializers through two registries; Apicurio needs Java 21",
+    Suite("schemas", "Decode the records of real serializers through two registries",
           ("ONLY=srfake",), programs="java mvn openssl", python=True, go="schemas/franz"),
     Suite("secure-clients", "Run four clients and Kafka's tools against a secure cluster", ("ONLY=<regex>",),
           programs="openssl", python=True, jars=CLIENT_JARS),
@@ -84,7 +84,7 @@ FAULTS = [
           ("QUICK=1", "ONLY=<regex>", "UPDATE_DOCS=1"), python=True),
     Suite("partial-failures", "Time the clients while one node is half broken, or most disks are slow",
           ("QUICK=1", "ONLY=<regex>", "SYSTEMS=walrus,kafka", "JOBS=4", "AGAIN=1", "UPDATE_DOCS=1"), root=True,
-          programs="nft ip tc ss nsenter unshare setpriv setsid fsfreeze mkfs.ext4 cc", python=True),
+          programs="nft ip tc ss nsenter unshare setpriv setsid fsfreeze mkfs.ext4", python=True),
     Suite("file-systems", "Run the crash tests on ext4, XFS and Btrfs", ("ONLY=xfs", "CUTS=6", "SEED=<number>"),
           broker=None, root=True, programs="cargo unshare",
           shell="CUTS=${CUTS:-6} tests/file-systems.sh ${ONLY:-ext4 xfs btrfs}"),
@@ -151,13 +151,5 @@ PACKAGES = [
           shell="deploy/helm/check.sh"),
 ]
 
-MEASUREMENTS = [
-    Suite("cluster-scale", "Chart the costs of up to 45 nodes and 100,000 partitions",
-          ("ONLY=nodes", "SYSTEMS=walrus", "OUT=<directory>", "BENCH_DIR=<directory>"), broker="measure",
-          programs="ss", python=True),
-    Suite("measure-tiering", "Measure what tiered storage costs", ("ONLY=catch-up",),
-          broker="release", programs="kcat", python=True, seaweedfs=True),
-]
-
-GROUPS = {"Real clients": CLIENTS, "Faults": FAULTS, "Packages and examples": PACKAGES, "Measurements": MEASUREMENTS}
+GROUPS = {"Real clients": CLIENTS, "Faults": FAULTS, "Packages and examples": PACKAGES}
 SUITES = {suite.name: suite for group in GROUPS.values() for suite in group}

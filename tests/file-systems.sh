@@ -40,6 +40,9 @@ for kind; do
   # Btrfs never overwrites a block, so its files are not reused.
   [ "$kind" = btrfs ] ||
     check "reused files" -p walrus-engine --test cluster -- --ignored power_cuts::random_power_cuts_of_reused_files
+  # ext4 has no reflinks, so an overwrite never needs space there.
+  [ "$kind" = ext4 ] ||
+    check "a full disk after reflinks" -p walrus-engine --test cluster -- --ignored "metadata_log_has_no_space_on_$kind"
   umount --lazy "$work/mounted"
   rm "$work/image"
 done

@@ -1,4 +1,4 @@
-"""Builds the broker, and installs packages from PyPI, Maven, Go and conda-forge. A repeated call does little work."""
+"""Builds the broker, and installs the packages that the suites need. A repeated call does little work."""
 
 import hashlib
 import os
@@ -17,7 +17,6 @@ ROOT = Path(__file__).resolve().parents[1]
 BUILDS = {
     "debug": "--bin walrus --bin walrus-cli --features walrus-engine/remote-storage",
     "release": "--release --features walrus-engine/remote-storage",
-    "measure": "--profile measure -p walrus-engine --bin walrus -p walrus-harness --bin harness --no-default-features",
 }
 
 
@@ -72,6 +71,26 @@ def python(directory: Path) -> Path:
             build(sys.executable, "-m", "venv", directory)
             build(directory / "bin/pip", "install", "-q", "--no-compile", "-r", files[0])
     return directory / "bin"
+
+
+def wheel(directory: Path, requirement: str, interpreter: Path) -> Path:
+    """Installs a package for another Python, and returns the directory to put on its PYTHONPATH."""
+    with unless_installed(directory, f"{interpreter} {requirement}") as is_needed:
+        if is_needed:
+            build(interpreter, "-m", "pip", "install", "-q", "--only-binary=:all:", "-t", directory, requirement)
+    return directory
+
+
+def npm(directory: Path, package: Path) -> Path:
+    """Installs the locked dependencies of the directory `package`, and returns the directory to put on NODE_PATH."""
+    files = [package / "package.json", package / "package-lock.json"]
+    with unless_installed(directory, digest(files)) as is_needed:
+        if is_needed:
+            directory.mkdir()
+            for file in files:
+                shutil.copy(file, directory)
+            build("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", where=directory)
+    return directory / "node_modules"
 
 
 def conda(directory: Path, packages: list[str]) -> Path:

@@ -88,12 +88,12 @@ def is_listening(port: int, host: str = HOST) -> bool:
 
 
 @contextmanager
-def temporary_cluster(options: argparse.Namespace, kind: type[Cluster] = Cluster) -> Iterator[Cluster]:
-    """Yields three healthy nodes. Afterwards stops them and deletes their directory."""
+def temporary_cluster(options: argparse.Namespace, kind: type[Cluster] = Cluster, size: int = 3) -> Iterator[Cluster]:
+    """Yields `size` healthy nodes. Afterwards stops them and deletes their directory."""
     with tempfile.TemporaryDirectory() as directory:
         cluster = kind(Path(directory), options.port_offset, options.walrus)
         try:
-            wait_healthy(cluster, start_all(cluster, 3))
+            wait_healthy(cluster, start_all(cluster, size))
             yield cluster
         finally:
             down(cluster)

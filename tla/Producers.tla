@@ -14,6 +14,10 @@
 (* starts over if a recovery truncated the log there. Replication.tla covers how a segment is           *)
 (* replicated and sealed.                                                                               *)
 (*                                                                                                      *)
+(* The producer may have an old route to a former leader, which forwards one batch at a time. Its next  *)
+(* batch can take the new route and arrive first. A leader that cannot tell whether a batch leaves a    *)
+(* gap waits for the forwarded one, but only until a timeout.                                           *)
+(*                                                                                                      *)
 (* Retention and DeleteRecords remove a prefix of the log. A node that skips removed batches while      *)
 (* reading accepts any later batch, and may store the retry of a removed batch again. Not modelled:     *)
 (* eviction, and the DUPLICATE_SEQUENCE_NUMBER reply, which changes neither log nor table.              *)
@@ -38,9 +42,12 @@ VARIABLES
     table,          \* each node's last batches, with their offsets
     upto,           \* length of the log prefix that each node's table reflects
     pending,        \* responses that wait for a commit: [batch, offset]
-    changes
+    changes,
+    forwarded,      \* the batch that a former leader is forwarding; 0: none
+    isLate          \* the leader has waited for that batch unsuccessfully
 
-vars == <<sent, acked, log, committed, removed, maySkip, leader, knows, table, upto, pending, changes>>
+oldRoute == <<forwarded, isLate>>
+vars == <<sent, acked, log, committed, removed, maySkip, leader, knows, table, upto, pending, changes, oldRoute>>
 
 Batches == 1..MaxBatches
 Max(S) == CHOOSE x \in S : \A y \in S : y <= x
@@ -57,6 +64,7 @@ Init ==
     /\ log = <<>> /\ committed = 0 /\ removed = 0 /\ maySkip = {}
     /\ leader \in Nodes /\ knows = {leader} /\ table = [n \in Nodes |-> {}] /\ upto = [n \in Nodes |-> 0]
     /\ pending = {} /\ changes = 0
+    /\ forwarded = 0 /\ isLate = FALSE
 
 ----------------------------------------------------------------------------
 Unanswered == {b \in 1..sent : acked[b] = 0}
@@ -64,17 +72,31 @@ Unanswered == {b \in 1..sent : acked[b] = 0}
 Sends ==
     /\ sent < MaxBatches /\ Cardinality(Unanswered) < InFlight
     /\ sent' = sent + 1
-    /\ UNCHANGED <<acked, log, committed, leader, knows, table, upto, pending, changes, removed, maySkip>>
+    /\ forwarded' \in IF forwarded = 0 /\ changes > 0 THEN {0, sent'} ELSE {forwarded}
+    /\ UNCHANGED <<acked, log, committed, leader, knows, table, upto, pending, changes, removed, maySkip, isLate>>
+
+\* The forward takes longer than the leader waits, or the former leader gives it up. A copy may still arrive, like any
+\* earlier send.
+Delays ==
+    /\ forwarded > 0
+    /\ isLate' \in BOOLEAN
+    /\ forwarded' = IF isLate' THEN forwarded ELSE 0
+    /\ UNCHANGED <<sent, acked, log, committed, leader, knows, table, upto, pending, changes, removed, maySkip>>
 
 IsKnown == leader \in knows
 Follows(b) == IF table[leader] = {} THEN TRUE
               ELSE b = Newest(table[leader]) + 1 \/ (leader \in maySkip /\ b > Newest(table[leader]))
+
+\* The leader does not see what is being forwarded. Waiting for the timeout has the same effect as this condition.
+AwaitsForwarded(b) == forwarded \in 1..b - 1 /\ ~isLate
 
 \* The leader accepts a batch: a first attempt, a retry, or a delayed send.
 Accepts(b) ==
     /\ b <= sent /\ IsKnown
     /\ \A e \in table[leader] : e.batch # b
     /\ Follows(b)
+    /\ (table[leader] = {} \/ leader \in maySkip) => ~AwaitsForwarded(b)
+    /\ IF forwarded = b THEN forwarded' = 0 /\ isLate' = FALSE ELSE UNCHANGED oldRoute
     /\ log' = Append(log, b)
     /\ LET entry == [batch |-> b, offset |-> Len(log')]
        IN  /\ table' = [table EXCEPT ![leader] = Last(@ \cup {entry})]
@@ -87,12 +109,12 @@ Accepts(b) ==
 Recognises(b) ==
     /\ b <= sent /\ IsKnown
     /\ \E e \in table[leader] : e.batch = b /\ pending' = pending \cup {e}
-    /\ UNCHANGED <<sent, acked, log, committed, leader, knows, table, upto, changes, removed, maySkip>>
+    /\ UNCHANGED <<sent, acked, log, committed, leader, knows, table, upto, changes, removed, maySkip, oldRoute>>
 
 Commits ==
     /\ committed < Len(log)
     /\ committed' = committed + 1
-    /\ UNCHANGED <<sent, acked, log, leader, knows, table, upto, pending, changes, removed, maySkip>>
+    /\ UNCHANGED <<sent, acked, log, leader, knows, table, upto, pending, changes, removed, maySkip, oldRoute>>
 
 MayAnswer(e) == e.offset <= committed
 Answers ==
@@ -100,7 +122,7 @@ Answers ==
         /\ MayAnswer(e)
         /\ pending' = pending \ {e}
         /\ acked' = [acked EXCEPT ![e.batch] = IF @ = 0 THEN e.offset ELSE @]
-        /\ UNCHANGED <<sent, log, committed, leader, knows, table, upto, changes, removed, maySkip>>
+        /\ UNCHANGED <<sent, log, committed, leader, knows, table, upto, changes, removed, maySkip, oldRoute>>
 
 \* The segment is sealed at or past the committed length, and node n leads the next one. The old leader keeps its table
 \* only if nothing was truncated. The table holds just the last InFlight batches, so after a truncation it would lack
@@ -116,7 +138,7 @@ Changes(n) ==
         /\ upto' = IF KeepsTable(end) THEN upto ELSE [upto EXCEPT ![leader] = 0]
     /\ leader' = n
     /\ pending' = {}
-    /\ UNCHANGED <<sent, acked, table, maySkip>>
+    /\ UNCHANGED <<sent, acked, table, maySkip, oldRoute>>
 
 \* A leader reads the part of the log that its table does not reflect yet.
 SkipsRemoved == upto[leader] < removed
@@ -128,9 +150,10 @@ Learns ==
     /\ maySkip' = IF Max({upto[leader], removed}) < Len(log) THEN maySkip \ {leader}
                   ELSE IF SkipsRemoved THEN maySkip \cup {leader} ELSE maySkip
     /\ upto' = [upto EXCEPT ![leader] = Len(log)]
-    /\ UNCHANGED <<sent, acked, log, committed, removed, leader, pending, changes>>
+    /\ UNCHANGED <<sent, acked, log, committed, removed, leader, pending, changes, oldRoute>>
 
-Next == Sends \/ Commits \/ Answers \/ Learns \/ (\E b \in Batches : Accepts(b) \/ Recognises(b)) \/ (\E n \in Nodes : Changes(n))
+Next == Sends \/ Delays \/ Commits \/ Answers \/ Learns
+        \/ (\E b \in Batches : Accepts(b) \/ Recognises(b)) \/ (\E n \in Nodes : Changes(n))
 Spec == Init /\ [][Next]_vars
 
 ----------------------------------------------------------------------------
@@ -149,6 +172,11 @@ Once == \A b \in Batches : acked[b] > 0 => /\ acked[b] <= committed /\ log[acked
 
 \* The remaining log has no duplicates, and is in the order in which it was sent.
 Order == \A i, j \in removed + 1..committed : i < j => log[i] < log[j]
+
+\* No later batch is stored while one is being forwarded, after which the leader would reject that one forever. Only a
+\* late forward can be overtaken, and only if the log has no earlier batch of the producer.
+NotOvertaken == forwarded > 0 /\ (~isLate \/ (removed = 0 /\ Len(log) > 0 /\ log[1] < forwarded)) =>
+                \A i \in DOMAIN log : log[i] < forwarded
 
 \* Bounds the model: removed batches can be stored again any number of times.
 Bounded == Len(log) <= MaxBatches + 1

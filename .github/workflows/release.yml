@@ -20,7 +20,7 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     # This image decides which glibc the binaries contain.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
@@ -63,6 +63,9 @@ jobs:
         with:
           name: packages-${{ runner.arch }}
           path: target/dist
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make check SUITE=wheel
 
   images:

@@ -118,7 +118,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Losing one rack could lose records of {{ $value }} segment(s)."
-          runbook: docs/operating.md#racks
+          runbook: docs/runbooks.md#segments-depend-on-one-rack
 
   - name: walrus-disks
     rules:

@@ -31,7 +31,7 @@ License-File: THIRD-PARTY-NOTICES
 Classifier: Framework :: Pytest
 Classifier: Operating System :: POSIX :: Linux
 Classifier: Typing :: Typed
-Requires-Python: >=3.9
+Requires-Python: >=3.15
 Description-Content-Type: text/markdown
 
 """

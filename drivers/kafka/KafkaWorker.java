@@ -19,6 +19,7 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.locks.LockSupport;
 import java.util.zip.CRC32C;
 import org.HdrHistogram.Histogram;
+import org.HdrHistogram.HistogramIterationValue;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.clients.admin.OffsetSpec;
@@ -42,9 +43,6 @@ public final class KafkaWorker {
     private static final long DRAIN_NS = 30_000_000_000L;
     /** How long brokers may take to open new partitions. */
     private static final long OPEN_NS = 60_000_000_000L;
-    private static final double[] PERCENTILES = {
-        0, 10, 25, 50, 75, 90, 95, 99, 99.5, 99.9, 99.95, 99.99, 99.999, 100
-    };
 
     public static void main(String[] args) throws Exception {
         try {
@@ -84,7 +82,7 @@ public final class KafkaWorker {
         if (spec.warmupS <= 0) {
             return;
         }
-        String topic = "warmup-" + ProcessHandle.current().pid();
+        String topic = "warmup-" + spec.firstPartition + "-" + ProcessHandle.current().pid();
         Spec warm = new Spec(spec, topic);
         warm.createTopics(warm.topics);
         List<ProducerLoop> loops = new ArrayList<>();
@@ -146,8 +144,8 @@ public final class KafkaWorker {
             latencies.add(loop.latencies);
             lateness.add(loop.lateness);
         }
-        event.set("latency_us", percentiles(latencies));
-        event.set("lateness_us", percentiles(lateness));
+        event.set("latencies", counts(latencies));
+        event.set("lateness", counts(lateness));
         return event;
     }
 
@@ -155,12 +153,10 @@ public final class KafkaWorker {
         return new Histogram(3_600_000_000_000L, 3);
     }
 
-    private static ArrayNode percentiles(Histogram histogram) {
+    private static ArrayNode counts(Histogram histogram) {
         ArrayNode list = JSON.createArrayNode();
-        if (histogram.getTotalCount() > 0) {
-            for (double percentile : PERCENTILES) {
-                list.addArray().add(percentile).add(histogram.getValueAtPercentile(percentile) / 1000.0);
-            }
+        for (HistogramIterationValue bucket : histogram.recordedValues()) {
+            list.addArray().add(bucket.getValueIteratedTo()).add(bucket.getCountAtValueIteratedTo());
         }
         return list;
     }
@@ -177,6 +173,7 @@ public final class KafkaWorker {
         final int producers;
         /** Brokers, with ids from 1. */
         final int nodes;
+        final int firstPartition;
         final int replicas;
         final Map<String, String> topicConfig;
         final long windowBytes;
@@ -201,6 +198,7 @@ public final class KafkaWorker {
             setup.required("topics").forEach(name -> topics.add(name.asText()));
             producers = setup.required("producers").asInt();
             nodes = setup.path("nodes").asInt(1);
+            firstPartition = setup.path("first_partition").asInt(0);
             replicas = setup.required("replicas").asInt();
             boolean isSynced = setup.required("durability").asText().equals("synced");
             topicConfig = isSynced ? Map.of("flush.messages", "1") : Map.of();
@@ -223,6 +221,7 @@ public final class KafkaWorker {
             topics.add(topic);
             producers = other.producers;
             nodes = other.nodes;
+            firstPartition = other.firstPartition;
             replicas = other.replicas;
             topicConfig = other.topicConfig;
             oneInFlight = false;
@@ -283,7 +282,7 @@ public final class KafkaWorker {
             }
             List<Integer> brokers = new ArrayList<>();
             for (int next = 0; next < replicas; next++) {
-                brokers.add((index + next) % nodes + 1);
+                brokers.add((firstPartition + index + next) % nodes + 1);
             }
             return new NewTopic(name, Map.of(0, brokers));
         }

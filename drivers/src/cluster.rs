@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::process::{ChildProcess, Launch};
-use crate::{DriverError, Setup};
+use crate::{DriverError, Process, Setup};
 
 /// A running cluster. Queries go to a node that is up, and fail if none knows the answer yet.
 pub trait Cluster {
@@ -89,12 +89,22 @@ impl Nodes {
         self.up().map(|(_, endpoint)| endpoint).collect::<Vec<_>>().join(",")
     }
 
-    pub(crate) fn pids(&self) -> Vec<u32> {
-        let pid = |node: &Node| match &node.state {
-            State::Up(child) | State::Frozen(child) => Some(child.pid()),
+    pub(crate) fn processes(&self) -> Vec<Process> {
+        let process = |node: &Node| match &node.state {
+            State::Up(child) | State::Frozen(child) => Some(child.process()),
             State::Spare | State::Down => None,
         };
-        self.0.iter().filter_map(pid).collect()
+        self.0.iter().filter_map(process).collect()
+    }
+
+    pub(crate) fn signal_all(&mut self, signal: libc::c_int) -> Result<(), DriverError> {
+        let send = |node: &mut Node| match &mut node.state {
+            State::Up(child) | State::Frozen(child) => child.signal(signal),
+            State::Spare | State::Down => Ok(()),
+        };
+        // A lost host must not keep the signal from the nodes after it.
+        let results: Vec<_> = self.0.iter_mut().map(send).collect();
+        results.into_iter().collect()
     }
 
     /// Waits until `is_ready` accepts the address of each node that is up. Fails with the log of a node that exits.

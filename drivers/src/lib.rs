@@ -30,19 +30,20 @@ mod sequence_ranges;
 mod server_process;
 mod settings;
 mod setup;
-#[cfg(target_os = "linux")]
-pub mod slow_fsync;
 #[cfg(feature = "upstream")]
 pub mod upstream;
 pub mod walrus;
 pub mod walrus_embedded;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use walrus_ssh::SshHost;
 
 pub use self::cluster::{Cluster, Nodes};
+pub use self::process::Process;
 pub use self::setup::{Assignor, Codec, DEFAULT_SEGMENT_BYTES, Host, KEY_BYTES, KeySkew, Polls, Queue, Setup, Usage};
 
 /// The variant word with which the harness starts a server that it suspends between runs. The server must not mistake
@@ -130,6 +131,8 @@ pub struct Tools {
     pub baseline_bin: Option<PathBuf>,
     /// Directory with Kafka's jars (`mvn dependency:copy-dependencies`).
     pub kafka_libs: Option<PathBuf>,
+    /// The version of Java on the first broker's host, if the brokers run on other machines.
+    pub broker_java: Option<String>,
     /// The harness itself, for helper processes such as the raw server.
     pub harness_bin: Option<PathBuf>,
     /// Directory of the system folders. Systems that it lacks use their built-in folder.
@@ -161,13 +164,25 @@ pub enum DriverError {
     },
 }
 
+impl From<walrus_ssh::Error> for DriverError {
+    fn from(error: walrus_ssh::Error) -> DriverError {
+        DriverError::System(error.to_string())
+    }
+}
+
 /// A running server process. Dropping it stops it (SIGTERM, then SIGKILL); it also dies with the
 /// harness (`PR_SET_PDEATHSIG`).
 pub trait Server: Send {
     /// Returns `host:port` for clients; a comma-separated list for a cluster.
     fn endpoint(&self) -> &str;
-    /// Returns the ids of all processes, for CPU and memory accounting.
-    fn pids(&self) -> Vec<u32>;
+    /// Returns all processes, for CPU and memory accounting.
+    fn processes(&self) -> Vec<Process>;
+    /// Returns the ids of those on this machine.
+    fn pids(&self) -> Vec<u32> {
+        self.processes().iter().filter(|process| process.host.is_none()).map(|process| process.pid).collect()
+    }
+    /// Sends a signal to all processes.
+    fn signal(&mut self, signal: libc::c_int) -> Result<(), DriverError>;
     /// Returns the interface to single nodes. Fails for a server that has none.
     fn as_cluster(&mut self) -> Result<&mut dyn Cluster, DriverError> {
         Err(DriverError::System("this is a single server, and not a cluster".into()))
@@ -211,6 +226,10 @@ pub trait System: Send + Sync {
     fn version(&self, tools: &Tools) -> String;
     /// Checks that the system can run on this machine. The error names a remedy.
     fn check(&self, tools: &Tools) -> Result<(), DriverError>;
+    /// Returns the program or directory that another machine needs to run the server, or `None` if none can.
+    fn server_files(&self, _tools: &Tools) -> Option<PathBuf> {
+        None
+    }
     /// Returns true if the system has a setting with this durability.
     fn offers(&self, durability: Durability) -> bool {
         durability != Durability::Memory
@@ -229,8 +248,8 @@ pub trait System: Send + Sync {
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError>;
     /// Returns the command line of an external worker, for systems whose client is not written in Rust. It speaks the
     /// protocol of `harness/worker/src/protocol.rs` on stdin and stdout. The harness uses it to generate load only;
-    /// reading back goes through `open`.
-    fn worker_command(&self, _setup: &Setup) -> Result<Option<Vec<String>>, DriverError> {
+    /// reading back goes through `open`. The command is for `host`, or else for this machine.
+    fn worker_command(&self, _setup: &Setup, _host: Option<&Arc<SshHost>>) -> Result<Option<Vec<String>>, DriverError> {
         Ok(None)
     }
     /// Returns true if a fresh server needs minutes of load to reach full speed, as a JVM does. The harness then warms
@@ -370,6 +389,10 @@ pub trait GroupMember: Send {
     fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(usize, &[u8])) -> Result<usize, DriverError>;
     /// Returns the number of partitions that are assigned to this member.
     fn assigned(&self) -> usize;
+    /// Stops or resumes fetching from those partitions. A paused member must go on calling `fetch` to stay in its group.
+    fn set_paused(&mut self, _is_paused: bool) -> Result<(), DriverError> {
+        Err(DriverError::System("this consumer cannot pause".into()))
+    }
 }
 
 /// A member of a share group that accepts every record. Used by one thread.

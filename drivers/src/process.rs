@@ -2,15 +2,32 @@
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
+use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-#[cfg(target_os = "linux")]
-use crate::slow_fsync::apply_to_this_thread as apply_slow_fsync;
+use walrus_ssh::{Kept, Program, SshHost};
+
 use crate::{DriverError, Host};
+
+/// A process on this machine or on another one.
+#[derive(Debug, Clone)]
+pub struct Process {
+    /// The id on that machine.
+    pub pid: u32,
+    /// `None` for this machine.
+    pub host: Option<Arc<SshHost>>,
+}
+
+impl Process {
+    /// Returns a process of this machine.
+    pub fn local(pid: u32) -> Process {
+        Process { pid, host: None }
+    }
+}
 
 /// How to start a program; kept so that the same process can be started again.
 #[derive(Debug, Clone)]
@@ -24,12 +41,20 @@ pub struct Launch {
     /// File that receives stdout and stderr. Opened for appending, so that a restart keeps the earlier output.
     pub log: PathBuf,
     has_slow_fsync: bool,
+    ssh: Option<Arc<SshHost>>,
 }
 
 impl Launch {
     /// Creates a command without arguments.
     pub fn new(program: impl Into<PathBuf>, log: impl Into<PathBuf>) -> Launch {
-        Launch { program: program.into(), args: Vec::new(), envs: Vec::new(), log: log.into(), has_slow_fsync: false }
+        Launch {
+            program: program.into(),
+            args: Vec::new(),
+            envs: Vec::new(),
+            log: log.into(),
+            has_slow_fsync: false,
+            ssh: None,
+        }
     }
 
     /// Adds one argument.
@@ -49,6 +74,7 @@ impl Launch {
     /// Makes the program run on `host`.
     #[must_use]
     pub fn on(mut self, host: &Host) -> Launch {
+        self.ssh = host.ssh.clone();
         if let Some((wrapper, args)) = host.command_prefix.split_first() {
             let program = std::mem::replace(&mut self.program, wrapper.into());
             self.args.splice(..0, args.iter().map(OsString::from).chain([program.into()]));
@@ -67,6 +93,13 @@ impl Launch {
     pub fn spawn(&self) -> Result<ChildProcess, DriverError> {
         let log = open_log(&self.log)?;
         let err_log = log.try_clone().map_err(|source| io_error("duplicating the log handle", source))?;
+        if let Some(host) = &self.ssh {
+            assert!(!self.has_slow_fsync, "the plan refuses a slow fsync on other hosts");
+            let kept =
+                host.spawn(&self.remote_program(), err_log.into(), move |line| drop(writeln!(&log, "{line}")))?;
+            return Ok(ChildProcess { child: Handle::Kept(kept), log: self.log.clone() });
+        }
+
         let mut command = Command::new(&self.program);
         command
             .args(&self.args)
@@ -77,14 +110,36 @@ impl Launch {
         die_with_parent(&mut command);
         let child = spawn_from_lasting_thread(command, self.has_slow_fsync)
             .map_err(|source| io_error(&format!("starting {}", self.program.display()), source))?;
-        Ok(ChildProcess { child, log: self.log.clone() })
+        Ok(ChildProcess { child: Handle::Local(child), log: self.log.clone() })
     }
+
+    /// Runs the program to its end. If it fails, the error has `what` it was for and the end of its log.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn run(&self, what: &str) -> Result<(), DriverError> {
+        let mut process = self.spawn()?;
+        let status = process.wait()?;
+        if status.success() { Ok(()) } else { Err(process.failure(&format!("failed to {what} ({status})"))) }
+    }
+
+    fn remote_program(&self) -> Program {
+        let text = |word: &OsString| word.to_string_lossy().into_owned();
+        Program {
+            words: [self.program.display().to_string()].into_iter().chain(self.args.iter().map(text)).collect(),
+            envs: self.envs.iter().map(|(name, value)| (text(name), text(value))).collect(),
+        }
+    }
+}
+
+#[derive(Debug)]
+enum Handle {
+    Local(Child),
+    Kept(Kept),
 }
 
 /// A running child. Dropping it stops it: SIGTERM, then SIGKILL.
 #[derive(Debug)]
 pub struct ChildProcess {
-    child: Child,
+    child: Handle,
     log: PathBuf,
 }
 
@@ -92,8 +147,12 @@ impl ChildProcess {
     /// Time that `drop` allows between SIGTERM and SIGKILL.
     pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
-    pub fn pid(&self) -> u32 {
-        self.child.id()
+    /// Returns the process id with its host.
+    pub fn process(&self) -> Process {
+        match &self.child {
+            Handle::Local(child) => Process::local(child.id()),
+            Handle::Kept(kept) => Process { pid: kept.pid(), host: Some(Arc::clone(kept.host())) },
+        }
     }
 
     /// Polls `is_ready` every 10 ms. Fails with the tail of the log if the child exits first or `timeout` expires.
@@ -120,19 +179,27 @@ impl ChildProcess {
 
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<(), DriverError> {
-        if self.exited()?.is_none() {
-            self.child.kill().map_err(|source| io_error("killing the server", source))?;
+        self.signal(libc::SIGKILL)?;
+        self.wait().map(drop)
+    }
+
+    fn wait(&mut self) -> Result<ExitStatus, DriverError> {
+        match &mut self.child {
+            Handle::Local(child) => child.wait().map_err(|source| io_error("waiting for the server", source)),
+            Handle::Kept(kept) => Ok(kept.wait()?),
         }
-        self.child.wait().map_err(|source| io_error("waiting for the killed server", source))?;
-        Ok(())
     }
 
     /// Sends a signal, unless the process has exited.
     pub(crate) fn signal(&mut self, signal: libc::c_int) -> Result<(), DriverError> {
-        if self.exited()?.is_none() {
+        if self.exited()?.is_some() {
+            return Ok(());
+        }
+        match &self.child {
             // SAFETY: plain system call; the pid is our own child, which was not reaped yet, so it
             // cannot have been given to another process.
-            unsafe { libc::kill(self.child.id().cast_signed(), signal) };
+            Handle::Local(child) => _ = unsafe { libc::kill(child.id().cast_signed(), signal) },
+            Handle::Kept(kept) => kept.signal(signal),
         }
         Ok(())
     }
@@ -153,7 +220,10 @@ impl ChildProcess {
 
     /// Returns the exit status if the process has exited.
     pub fn exited(&mut self) -> Result<Option<ExitStatus>, DriverError> {
-        self.child.try_wait().map_err(|source| io_error("checking the server's status", source))
+        match &mut self.child {
+            Handle::Local(child) => child.try_wait().map_err(|source| io_error("checking the server's status", source)),
+            Handle::Kept(kept) => Ok(kept.exited()?),
+        }
     }
 
     /// Builds an error that includes the last lines of the log.
@@ -192,7 +262,8 @@ fn open_log(path: &Path) -> Result<File, DriverError> {
 fn log_tail(path: &Path) -> String {
     let text = std::fs::read(path).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
-    let lines: Vec<&str> = text.lines().collect();
+    // The frames of a Java stack trace would push its message out.
+    let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("\tat ")).collect();
     lines[lines.len().saturating_sub(12)..].join("\n")
 }
 
@@ -274,6 +345,11 @@ fn spawn_from_lasting_thread(command: Command, has_slow_fsync: bool) -> std::io:
     answer.recv().map_err(|_| gone())?
 }
 
+#[cfg(target_os = "linux")]
+fn apply_slow_fsync() -> std::io::Result<()> {
+    walrus_faults::slow_fsync::apply_to_this_thread(|| walrus_faults::slow_fsync::DELAY)
+}
+
 #[cfg(not(target_os = "linux"))]
 fn apply_slow_fsync() -> std::io::Result<()> {
     Err(std::io::ErrorKind::Unsupported.into())
@@ -300,6 +376,29 @@ mod tests {
         assert!(child.exited().unwrap().is_none());
         child.stop(Duration::from_secs(5)).unwrap();
         assert!(child.exited().unwrap().is_some());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn fsyncs_are_delayed_only_in_children_that_were_launched_so() {
+        use walrus_faults::slow_fsync::{Delayed, applies_to, check};
+
+        let dir = tempfile::tempdir().unwrap();
+        if let Err(error) = check(dir.path()) {
+            // The test framework captures `println!`, and CI has to see this line.
+            return writeln!(std::io::stderr(), "SKIPPED: failed to delay fsyncs: {error}").unwrap();
+        }
+
+        for has_slow_fsync in [true, false] {
+            let before = Delayed::read();
+            let log = dir.path().join(format!("{has_slow_fsync}.log"));
+            let script = "sync \"$0\" && echo synced && exec sleep 60";
+            let launch = Launch::new("/bin/sh", &log).arg("-c").arg(script).arg(&log).slow_fsync(has_slow_fsync);
+            let mut child = launch.spawn().unwrap();
+            child.wait_ready(Duration::from_secs(30), || std::fs::read_to_string(&log).unwrap() == "synced\n").unwrap();
+            assert_eq!(applies_to(child.process().pid), has_slow_fsync);
+            assert_eq!(before.elapsed().calls, u64::from(has_slow_fsync));
+        }
     }
 
     #[test]

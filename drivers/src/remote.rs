@@ -1,6 +1,13 @@
 //! A Kafka-compatible cluster that someone else runs. It is reached through standard Kafka requests only.
+//!
+//! **Invariant:** only the path of its `client.properties` is kept and passed on. Each process reads the file when it
+//! creates a client, so no password is in a setup, a result or a command line.
+
+use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use walrus_properties::{KeyPair, Sasl, Tls};
 
 use crate::protocol::Protocol;
 use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup, System, Tools};
@@ -16,6 +23,10 @@ pub struct RemoteCluster {
     pub name: String,
     /// Comma-separated `host:port` pairs.
     pub bootstrap: String,
+    /// Its `client.properties`, if it needs TLS or a login.
+    pub properties: Option<PathBuf>,
+    /// The value of `security.protocol`.
+    pub protocol: String,
     pub brokers: u32,
     /// Replication factor of the run's topics. The cluster places the replicas.
     pub replicas: u32,
@@ -23,11 +34,73 @@ pub struct RemoteCluster {
     pub prefix: String,
 }
 
+/// Contacts the brokers of the clusters, and checks that the run may create its topics. `replicas` is the user's choice.
+pub fn contact(found: &[walrus_probe::Cluster], replicas: Option<&str>) -> Result<Vec<RemoteCluster>, String> {
+    let mut clusters: Vec<RemoteCluster> = found.iter().map(RemoteCluster::new).collect();
+    let mut sizes = Vec::new();
+    for (found, cluster) in found.iter().zip(&clusters) {
+        sizes.push((found.name.as_str(), found.count_brokers(|address| cluster.metadata(address))?));
+    }
+    let replicas = walrus_probe::replicas(replicas, &sizes)?;
+
+    for (cluster, (_, brokers)) in clusters.iter_mut().zip(sizes) {
+        cluster.brokers = brokers as u32;
+        cluster.replicas = replicas as u32;
+        #[cfg(feature = "kafka")]
+        crate::kafka::remote::check_may_create_topics(cluster).map_err(|error| format!("{}: {error}", cluster.name))?;
+    }
+    Ok(clusters)
+}
+
 impl RemoteCluster {
+    /// Returns a cluster whose brokers have not been counted yet.
+    fn new(found: &walrus_probe::Cluster) -> RemoteCluster {
+        RemoteCluster {
+            name: found.name.clone(),
+            bootstrap: found.bootstrap.clone(),
+            properties: found.properties.clone(),
+            protocol: found.protocol.to_owned(),
+            brokers: 0,
+            replicas: 0,
+            prefix: format!("walrus-{:016x}-", RandomState::new().hash_one(&found.name)),
+        }
+    }
+
+    /// Asks one of its brokers. An error completes a sentence whose subject is the address.
+    fn metadata(&self, address: &str) -> Result<walrus_probe::Metadata, String> {
+        match self.properties {
+            None => walrus_probe::plaintext_metadata(address),
+            #[cfg(feature = "kafka")]
+            Some(_) => crate::kafka::remote::secured_metadata(self, address),
+            #[cfg(not(feature = "kafka"))]
+            Some(_) => Err("cannot be contacted without librdkafka; build with --features kafka".into()),
+        }
+    }
+
+    /// Returns librdkafka's settings for TLS and SASL, which include the password.
+    pub(crate) fn client_settings(&self) -> Result<Vec<(&'static str, String)>, DriverError> {
+        let Some(file) = &self.properties else { return Ok(Vec::new()) };
+        let (security, _) = walrus_probe::read_properties(file).map_err(DriverError::System)?;
+        let text = |path: &Path| path.display().to_string();
+
+        let mut settings = vec![("security.protocol", security.protocol().to_owned())];
+        if let Some(Tls { ca, key_pair }) = security.tls {
+            settings.push(("ssl.ca.location", text(&ca)));
+            if let Some(KeyPair { certificate, key }) = key_pair {
+                settings.extend([("ssl.certificate.location", text(&certificate)), ("ssl.key.location", text(&key))]);
+            }
+        }
+        if let Some(Sasl { mechanism, user, password }) = security.sasl {
+            settings.push(("sasl.mechanism", mechanism.name().to_owned()));
+            settings.extend([("sasl.username", user), ("sasl.password", password)]);
+        }
+        Ok(settings)
+    }
+
     /// Deletes the run's topics and groups.
     pub fn clean_up(&self) -> Result<(), DriverError> {
         #[cfg(feature = "kafka")]
-        crate::kafka::remove_prefixed(&self.bootstrap, &self.prefix)?;
+        crate::kafka::remote::remove_prefixed(self)?;
         Ok(())
     }
 }
@@ -50,7 +123,7 @@ impl System for RemoteCluster {
     }
 
     fn version(&self, _tools: &Tools) -> String {
-        format!("unknown (external, brokers: {})", self.brokers)
+        format!("unknown (external, brokers: {}, {})", self.brokers, self.protocol)
     }
 
     fn check(&self, _tools: &Tools) -> Result<(), DriverError> {
@@ -76,6 +149,8 @@ impl System for RemoteCluster {
             ("client.allow.auto.create.topics", false.into()),
         ];
         setup.settings.extend(settings.map(|(name, value)| (name.to_owned(), value)));
+        let security = self.client_settings()?.into_iter();
+        setup.settings.extend(security.map(|(name, value)| (format!("client.{name}"), value.into())));
         Protocol::Kafka.open(&setup)
     }
 }

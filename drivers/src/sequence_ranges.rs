@@ -14,6 +14,7 @@ impl SequenceRanges {
         }
     }
 
+    #[cfg(any(feature = "rocksdb", feature = "upstream"))]
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

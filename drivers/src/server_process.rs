@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::ports::free_port;
 use crate::process::{ChildProcess, Launch};
-use crate::{DriverError, Server};
+use crate::{DriverError, Process, Server};
 
 /// Generous, because a start includes crash recovery.
 const READY_TIMEOUT: Duration = Duration::from_mins(2);
@@ -49,8 +49,12 @@ impl Server for ServerProcess {
         &self.endpoint
     }
 
-    fn pids(&self) -> Vec<u32> {
-        vec![self.child.pid()]
+    fn processes(&self) -> Vec<Process> {
+        vec![self.child.process()]
+    }
+
+    fn signal(&mut self, signal: libc::c_int) -> Result<(), DriverError> {
+        self.child.signal(signal)
     }
 
     fn kill(&mut self) -> Result<(), DriverError> {

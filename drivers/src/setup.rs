@@ -2,8 +2,10 @@
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use walrus_ssh::SshHost;
 
 use crate::{Durability, Tools};
 
@@ -35,21 +37,31 @@ pub struct Setup {
     pub spare_nodes: u32,
     /// Where each node runs, spares included. Empty if all share this machine's disk and loopback.
     pub hosts: Vec<Host>,
+    /// The `client.rack` of librdkafka's consumers.
+    pub client_rack: Option<String>,
+    /// The rack in which Walrus prefers the topics' leaders. Needs a Kafka client.
+    pub leader_rack: Option<String>,
     /// Replication factor of the topics.
     pub replicas: u32,
     /// The nodes of each partition, leader first, for a broker that does not place replicas itself. If it is empty,
     /// the partitions take the nodes in turn.
     pub replica_sets: Vec<Vec<u32>>,
+    /// How many partitions of the run precede those of `topics`, because other workers have them.
+    pub first_partition: u32,
     /// Partitions per topic. Where the traits take a `topic` index, it counts the partitions of all topics in order.
     pub partitions: u32,
     /// Whether the first [`KEY_BYTES`] of each record are sent as its key. Needs librdkafka.
     pub has_keys: bool,
     /// How unevenly the keys load the partitions, or `None` for equal shares.
     pub key_skew: Option<KeySkew>,
+    /// For how many records a producer stays with a partition, or `None` to move on after each.
+    pub sticky_records: Option<u64>,
     /// How producers compress their batches. Needs librdkafka.
     pub codec: Option<Codec>,
     /// How consumer groups divide the partitions, or `None` for the client's default.
     pub assignor: Option<Assignor>,
+    /// Whether the members of a group commit after each poll that returned records, instead of at an interval.
+    pub commits_each_poll: bool,
     /// Bytes that each partition must keep. Older segments are deleted.
     pub retention_bytes: Option<u64>,
     /// Size at which a segment rolls over.
@@ -74,11 +86,24 @@ pub struct Host {
     pub command_prefix: Vec<String>,
     /// The mount point of the disk for its records, if it has its own.
     pub disk: Option<PathBuf>,
+    pub rack: Option<String>,
+    /// Whether that disk also holds Kafka's metadata log. It always holds that of Walrus.
+    pub is_metadata_on_disk: bool,
+    /// The machine, if it is not this one. A worker starts no server, and does not get it.
+    #[serde(skip)]
+    pub ssh: Option<Arc<SshHost>>,
 }
 
 impl Default for Host {
     fn default() -> Host {
-        Host { address: Ipv4Addr::LOCALHOST, command_prefix: Vec::new(), disk: None }
+        Host {
+            address: Ipv4Addr::LOCALHOST,
+            command_prefix: Vec::new(),
+            disk: None,
+            rack: None,
+            is_metadata_on_disk: false,
+            ssh: None,
+        }
     }
 }
 
@@ -184,13 +209,18 @@ impl Default for Setup {
             nodes: 1,
             spare_nodes: 0,
             hosts: Vec::new(),
+            client_rack: None,
+            leader_rack: None,
             replicas: 1,
             replica_sets: Vec::new(),
+            first_partition: 0,
             partitions: 1,
             has_keys: false,
             key_skew: None,
+            sticky_records: None,
             codec: None,
             assignor: None,
+            commits_each_poll: false,
             retention_bytes: None,
             segment_bytes: None,
             security_dir: None,
@@ -212,9 +242,21 @@ impl Setup {
         self.hosts.get(node_id as usize - 1).cloned().unwrap_or_default()
     }
 
-    /// Returns the directory for a node's settings and log messages, and for its records unless its host has a disk.
+    /// Returns the directory for a node's settings and log messages, on this machine.
     pub fn node_dir(&self, node_id: u32) -> PathBuf {
         if self.all_nodes() > 1 { self.data_dir.join(format!("node{node_id}")) } else { self.data_dir.clone() }
+    }
+
+    /// Returns the directory for a node's records, on the machine that it runs on.
+    pub fn storage_dir(&self, node_id: u32) -> PathBuf {
+        let host = self.host(node_id);
+        let remote = host.ssh.map(|ssh| ssh.data_dir(&self.data_dir));
+        remote.or(host.disk).unwrap_or_else(|| self.node_dir(node_id))
+    }
+
+    /// Returns the machines of the nodes, or none if they run on this one.
+    pub fn ssh_hosts(&self) -> Vec<Arc<SshHost>> {
+        self.hosts.iter().filter_map(|host| host.ssh.clone()).collect()
     }
 
     /// Returns the directory that stands in for a bucket, if the broker has tiered storage. It is within `data_dir`, so

@@ -200,7 +200,7 @@ fn the_java_client_speaks_the_workers_protocol() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = setup(dir.path());
     let mut server = start(&mut setup);
-    let command = KafkaJava.worker_command(&setup).unwrap().unwrap();
+    let command = KafkaJava.worker_command(&setup, None).unwrap().unwrap();
     let spec = serde_json::json!({
         "system": "kafka-java", "deployment": "networked", "setup": &setup,
         "job": {"kind": "load", "record_bytes": {"min": 16, "max": 100}, "seconds": null,
@@ -238,6 +238,8 @@ fn the_java_client_speaks_the_workers_protocol() {
         }
     }
     assert_eq!(drained["records"].as_u64(), Some(sent_by_all), "{drained}");
+    let timed: u64 = drained["latencies"].as_array().unwrap().iter().map(|bucket| bucket[1].as_u64().unwrap()).sum();
+    assert!((1..=sent_by_all).contains(&timed), "a closed loop times a sample of its records: {drained}");
     drop(session);
     server.stop().unwrap();
 }

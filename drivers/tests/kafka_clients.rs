@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use walrus_client::Client;
 use walrus_drivers::kafka::{WalrusKafka, default_libs_dir};
 use walrus_drivers::walrus::Walrus;
@@ -25,8 +25,7 @@ const RECORDS: u32 = 1_000;
 /// Starts the broker that was built next to this test.
 fn start(data_dir: &Path) -> Box<dyn Server> {
     let mut setup = common::setup(data_dir, &["put"]);
-    let test = std::env::current_exe().unwrap();
-    setup.tools.walrus_bin = Some(test.parent().unwrap().parent().unwrap().join("walrus"));
+    setup.tools.walrus_bin = Some(common::walrus_bin());
     Walrus.start(&setup).unwrap().unwrap()
 }
 
@@ -52,6 +51,35 @@ fn librdkafka_produces_and_a_group_resumes() {
     read(&config, &mut seen, RECORDS / 3);
     read(&config, &mut seen, RECORDS);
     assert!(seen.into_iter().eq(0..RECORDS));
+    server.stop().unwrap();
+}
+
+#[test]
+fn a_member_commits_after_a_poll_if_the_setup_asks_for_that() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut server = start(dir.path());
+    let mut setup = common::setup(dir.path(), &[]);
+    setup.endpoint = Some(server.endpoint().to_owned());
+    setup.commits_each_poll = true;
+    setup.settings.insert("member.auto.commit.interval.ms".into(), 3_600_000.into());
+    let session = WalrusKafka.open(&setup).unwrap();
+    session.create_topics().unwrap();
+    common::produce_all(session.as_ref(), &setup);
+
+    let mut config = ClientConfig::new();
+    let observer: BaseConsumer =
+        config.set("bootstrap.servers", server.endpoint()).set("group.id", "g").create().unwrap();
+    let mut asked = TopicPartitionList::new();
+    asked.add_partition(&setup.topics[0], 0);
+    let committed = || observer.committed_offsets(asked.clone(), TIMEOUT).unwrap().elements()[0].offset();
+
+    let mut member = session.join("g").unwrap();
+    let deadline = Instant::now() + TIMEOUT;
+    while committed() == Offset::Invalid {
+        assert!(Instant::now() < deadline, "nothing was committed");
+        member.fetch(Duration::from_millis(100), &mut |_, _| {}).unwrap();
+    }
+    drop((member, observer));
     server.stop().unwrap();
 }
 

@@ -14,21 +14,21 @@ use walrus_drivers::walrus::Walrus;
 use walrus_drivers::{Server, Setup, System};
 
 /// Starts Walrus with `flags`, and returns a setup whose batches hold only a few records.
-fn start(dir: &Path, nodes: u32, flags: &str) -> Option<(Setup, Box<dyn Server>)> {
+fn start(dir: &Path, nodes: u32, flags: &str) -> (Setup, Box<dyn Server>) {
     let mut setup = common::setup(dir, &["light"]);
-    setup.tools.walrus_bin = Some(common::walrus_bin()?);
+    setup.tools.walrus_bin = Some(common::walrus_bin());
     setup.nodes = nodes;
     setup.replicas = nodes;
     setup.settings = format!("server = {{ {flags} }}\nproducer.batch.size = 4000").parse().unwrap();
     let server = WalrusKafka.start(&setup).unwrap().unwrap();
     setup.endpoint = Some(server.endpoint().to_owned());
-    Some((setup, server))
+    (setup, server)
 }
 
 #[test]
 fn records_are_stored_once_and_in_order_while_leaders_rotate_and_one_is_killed() {
     let dir = tempfile::tempdir().unwrap();
-    let Some((setup, mut server)) = start(dir.path(), 3, "max_segment_entries = 500") else { return };
+    let (setup, mut server) = start(dir.path(), 3, "max_segment_entries = 500");
     // Only topics that the text protocol creates change their leader with each segment.
     Walrus.open(&Setup { settings: toml::Table::new(), ..setup.clone() }).unwrap().create_topics().unwrap();
     let session = WalrusKafka.open(&setup).unwrap();
@@ -45,7 +45,7 @@ fn records_are_stored_once_and_in_order_while_leaders_rotate_and_one_is_killed()
 fn a_consumer_that_retention_overtakes_continues_at_the_start_of_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let flags = "max_segment_entries = 500, monitor_check_ms = 50";
-    let Some((setup, server)) = start(dir.path(), 1, flags) else { return };
+    let (setup, server) = start(dir.path(), 1, flags);
     let session = WalrusKafka.open(&setup).unwrap();
     let retained = TopicSettings { retention_bytes: Some(100_000), ..TopicSettings::default() };
     Client::connect(server.endpoint()).unwrap().register(&setup.topics[0], retained).unwrap();

@@ -12,7 +12,7 @@ use walrus_drivers::{Setup, System};
 fn setup(dir: &Path, name: &str) -> Setup {
     let mut setup = common::setup(&dir.join(name), &["idempotent"]);
     setup.security_dir = Some(dir.join("security"));
-    setup.tools.walrus_bin = common::walrus_bin();
+    setup.tools.walrus_bin = Some(common::walrus_bin());
     setup
 }
 

@@ -15,10 +15,7 @@ fn acknowledged_records_survive_a_kill() {
         for durability in [Durability::PageCache, Durability::Synced] {
             let dir = tempfile::tempdir().unwrap();
             let mut setup = common::setup(dir.path(), &[variant]);
-            setup.tools.walrus_bin = walrus_bin();
-            if setup.tools.walrus_bin.is_none() {
-                return;
-            }
+            setup.tools.walrus_bin = Some(walrus_bin());
             setup.durability = durability;
             setup.settings = "append_bytes = 20_000\nserver = { max_segment_entries = 1000 }".parse().unwrap();
             common::networked_round_trip(&Walrus, &mut setup).stop().unwrap();
@@ -31,10 +28,7 @@ fn a_cluster_keeps_what_a_majority_has() {
     for variant in ["put", "put-direct"] {
         let dir = tempfile::tempdir().unwrap();
         let mut setup = common::setup(dir.path(), &variant.split('-').collect::<Vec<_>>());
-        setup.tools.walrus_bin = walrus_bin();
-        if setup.tools.walrus_bin.is_none() {
-            return;
-        }
+        setup.tools.walrus_bin = Some(walrus_bin());
         setup.nodes = 3;
         setup.replicas = 3;
         let mut server = common::networked_round_trip(&Walrus, &mut setup);
@@ -51,10 +45,7 @@ fn a_cluster_keeps_what_a_majority_has() {
 fn a_baseline_that_does_not_know_a_flag_says_which_and_what_to_do() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &["put"]);
-    setup.tools.baseline_bin = walrus_bin();
-    if setup.tools.baseline_bin.is_none() {
-        return;
-    }
+    setup.tools.baseline_bin = Some(walrus_bin());
     Baseline.check(&setup.tools).unwrap();
     setup.settings = "server = { flag_of_tomorrow = 1 }".parse().unwrap();
     let error = Baseline.start(&setup).err().unwrap().to_string();
@@ -65,10 +56,7 @@ fn a_baseline_that_does_not_know_a_flag_says_which_and_what_to_do() {
 fn a_consumer_at_the_end_sees_what_comes_after() {
     let dir = tempfile::tempdir().unwrap();
     let mut setup = common::setup(dir.path(), &["put"]);
-    setup.tools.walrus_bin = walrus_bin();
-    if setup.tools.walrus_bin.is_none() {
-        return;
-    }
+    setup.tools.walrus_bin = Some(walrus_bin());
     let server = Walrus.start(&setup).unwrap().unwrap();
     setup.endpoint = Some(server.endpoint().to_owned());
     let session = Walrus.open(&setup).unwrap();

@@ -12,6 +12,9 @@ pub enum RunError {
     /// Ctrl-C or SIGTERM.
     #[error("interrupted")]
     Interrupted,
+    /// A host of `--hosts` is lost, with all that ran on it.
+    #[error("{0}")]
+    HostLost(String),
     /// An error reported by a driver or worker, with its cause and remedy.
     #[error("{0}")]
     System(String),
@@ -38,7 +41,16 @@ impl From<walrus_faults::Error> for RunError {
     }
 }
 
-/// Fails if SIGINT or SIGTERM has been received.
+impl From<walrus_ssh::Error> for RunError {
+    fn from(error: walrus_ssh::Error) -> Self {
+        RunError::System(error.to_string())
+    }
+}
+
+/// Fails if SIGINT or SIGTERM has been received, or a host is lost.
 pub fn check_stop() -> Result<(), RunError> {
+    if let Some(loss) = walrus_ssh::first_loss() {
+        return Err(RunError::HostLost(loss.to_string()));
+    }
     if STOP.load(Ordering::Relaxed) { Err(RunError::Interrupted) } else { Ok(()) }
 }

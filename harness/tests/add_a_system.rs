@@ -1,4 +1,4 @@
-//! Follows `drivers/systems/README.md` literally and checks that the new system gets measured.
+//! Follows "Adding a system" in `docs/benchmarks.md` literally and checks that the new system gets measured.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ fn change(file: &Path, lines: &str) {
 }
 
 #[test]
-fn following_the_readme_adds_a_measured_system() {
+fn following_the_guide_adds_a_measured_system() {
     // Use the build directory, because `/tmp` may be a tmpfs, which the preflight check rejects.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let root = dir.path();
@@ -41,13 +41,14 @@ fn following_the_readme_adds_a_measured_system() {
         std::fs::create_dir_all(root.join(part).parent().unwrap()).unwrap();
         run(Command::new("cp").arg("-r").arg(checkout().join(part)).arg(root.join(part)));
     }
-    let page = std::fs::read_to_string(root.join("drivers/systems/README.md")).unwrap();
+    let guide = include_str!("../../docs/benchmarks.md");
+    let page = guide.split("\n## ").find(|section| section.starts_with("Adding a system")).unwrap();
 
-    let [copy, measure] = &blocks(&page, "sh")[..] else { panic!("the page has two commands") };
+    let [copy, measure] = &blocks(page, "sh")[..] else { panic!("the page has two commands") };
     run(Command::new("sh").args(["-ec", copy]).current_dir(root));
     let mine = root.join("drivers/systems/mine");
-    change(&mine.join("system.toml"), &blocks(&page, "toml")[0]);
-    std::fs::write(mine.join("install.sh"), &blocks(&page, "bash")[0]).unwrap();
+    change(&mine.join("system.toml"), &blocks(page, "toml")[0]);
+    std::fs::write(mine.join("install.sh"), &blocks(page, "bash")[0]).unwrap();
 
     // After building the harness, `make bench-all` runs these two commands.
     let systems = measure.trim().strip_prefix("make bench-all SYSTEMS=").unwrap();

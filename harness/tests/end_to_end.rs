@@ -204,7 +204,7 @@ fn every_queue_is_measured_and_verified() {
 #[test]
 fn a_slow_fsync_delays_transactions_and_offset_commits_are_verified_with_it() {
     let dir = scratch();
-    if let Err(error) = walrus_drivers::slow_fsync::check(dir.path()) {
+    if let Err(error) = walrus_faults::slow_fsync::check(dir.path()) {
         // The test framework captures `println!`, and CI has to see this line.
         return writeln!(std::io::stderr(), "SKIPPED: failed to delay fsyncs: {error}").unwrap();
     }
@@ -212,6 +212,14 @@ fn a_slow_fsync_delays_transactions_and_offset_commits_are_verified_with_it() {
     assert!(numbers(&summary, "fsync_delay_ms").iter().all(|ms| *ms >= 4.0), "{summary}");
     assert!(column(&summary, "p50_us").iter().all(|us| us.parse::<f64>().unwrap() >= 4000.0), "{summary}");
     verified_rows("offsets-slow-fsync", 1);
+}
+
+#[test]
+fn a_cached_read_measures_each_record_once() {
+    let summary = verified_rows("read", 2);
+    assert_eq!(column(&summary, "kind"), ["read-warm", "read-cold"]);
+    let bytes = numbers(&summary, "payload_bytes_total");
+    assert!((0.9..1.1).contains(&(bytes[0] / bytes[1])), "{summary}");
 }
 
 #[test]

@@ -15,12 +15,11 @@ from browser import chromium  # noqa: E402
 
 TABS = ["overview", "throughput", "latency", "cost", "failures", "raw"]
 # The window's width and height, and the number of screens that the overview may fill. The chart of the
-# whole result and the curves of the sweeps grow with the number of workloads, so they do not count.
-WINDOWS = {"wide": (1440, 900, 2.75), "narrow": (390, 844, 4.5)}
+# whole result grows with the number of workloads, so it does not count.
+WINDOWS = {"wide": (1440, 900, 2.5), "narrow": (390, 844, 4)}
 STATE = """({
     shown: [...document.querySelectorAll(".tab")].filter((tab) => tab.offsetParent).map((tab) => tab.id),
-    height: [...document.querySelectorAll("#overview figure:has(.plot)")]
-        .reduce((height, chart) => height - chart.offsetHeight, document.body.offsetHeight),
+    height: document.body.offsetHeight - (document.querySelector(".whole")?.offsetHeight ?? 0),
     illegible: [...document.querySelectorAll(".whole svg")].flatMap((svg) => {
         const frame = svg.getBoundingClientRect();
         const texts = [...svg.querySelectorAll("text")].map((text) => [text.textContent, text.getBoundingClientRect()]);

@@ -237,7 +237,7 @@ class GoSuite(Suite):
 
 
 class Sarama(GoSuite):
-    name, title, version = "sarama", "Sarama", "1.62.0"
+    name, title, version = "sarama", "Sarama", "1.63.0"
     module = "github.com/IBM/sarama"
     build_flags = ("-tags=functional",)
     # The suite expects five brokers behind Toxiproxy, on ports from 29091.
@@ -302,7 +302,7 @@ DEV_BROKER = Brokers(
 
 
 class FranzGo(GoSuite):
-    name, title, version = "franz-go", "franz-go", "1.22.4"
+    name, title, version = "franz-go", "franz-go", "1.22.6"
     module, package = "github.com/twmb/franz-go", "./pkg/kgo"
     counts_subtests = False
     timeout_s = 900

@@ -33,6 +33,7 @@ ACCEPTED = [
 
     Accepted("late-commit", r"end \w+ True \d: error INVALID_TXN_STATE / PRODUCER_FENCED"),
     Accepted("repeated-marker", r"restart True: added \[\] / \[('(abort|commit)'(, )?)+\]", diverges=True),
+    Accepted("assignors", r"join .* \[forgotten\].*: error NONE / INCONSISTENT_GROUP_PROTOCOL", diverges=True),
     Accepted("retry-time", r"resend .* \[stored\].*: has_append_time True / False"),
     Accepted("trimmed-search", r"search \w \d newest \d \[trimmed\]: found .*"),
     Accepted("last-delivery", r"acquire .*: deliveries .*, 5\).* / \[(\(\d+, 5\))?\]", diverges=True),

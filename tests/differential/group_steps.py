@@ -32,6 +32,9 @@ class Member:
     # A classic member's JoinGroup, and the response to it until the member has synced.
     join: dict | None = None
     joined: dict | None = None
+    # The assignor that the last response named, and the member's others, which a restart has dropped since.
+    assignor: str | None = None
+    forgotten: frozenset = frozenset()
     # The subscription and assignment in the other protocols.
     topics: str = ""
     owned: list = field(default_factory=list)
@@ -63,6 +66,9 @@ class Steps(LogSteps):
         self.sync()
         for who in self.workers:
             self.hang_up(who)
+        for member in self.classic.values():
+            if member.join:
+                member.forgotten = frozenset(one["name"] for one in member.join["protocols"]) - {member.assignor}
         return super().restart(kill)
 
     # Groups of any kind, and offsets
@@ -131,6 +137,7 @@ class Steps(LogSteps):
         join = dict(version=version, group_id=self.group, session_timeout_ms=session_ms, rebalance_timeout_ms=LONG_MS,
                     protocol_type="consumer", protocols=[dict(name=name, metadata=metadata) for name in assignors])
         self.note("has settings", self.has_settings)
+        self.note("forgotten", any(other.forgotten.intersection(assignors) for other in self.classic.values()))
         self.describe()  # This waits until the coordinator has loaded.
         connection = self.send(who, "JoinGroup", version, join | member.identity())
         wait("the join is answered or has started a rebalance",
@@ -152,6 +159,7 @@ class Steps(LogSteps):
         if response["error"] == "NONE":
             member.old_epoch = member.epoch
             member.id, member.epoch, member.joined = response["member_id"], response["generation_id"], response
+            member.assignor, member.forgotten = response["protocol_name"], frozenset()
         return answer(response, "protocol_name")
 
     def rejoin(self, names: list[str]) -> dict:

@@ -44,7 +44,8 @@ class Worker:
         scratch = tempfile.mkdtemp(prefix="cluster-", dir=options.work)
         with open(self.logs / "worker.log", "wb") as log:
             self._process = subprocess.Popen(
-                [*ISOLATED, sys.executable, "-m", f"{__package__}.worker", system, program, scratch, self.logs],
+                [*ISOLATED, sys.executable, "-m", f"{__package__}.worker", system, program, scratch, self.logs,
+                 options.work / "debug/slow-fsync"],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, bufsize=0)
 
     def run(self, name: str) -> Result:
@@ -130,6 +131,8 @@ def main() -> int:
         parser.error("--only matches no case; their names are like `Raft leader: dropping inbound`")
     if "kafka" in systems:
         install.jars(options.work / "kafka", "drivers/kafka/pom.xml")
+    if systems and any(name.startswith(SLOW_MAJORITY) for name in names):
+        install.build("cargo", "build", "--package=walrus-faults", "--features=launcher", "--target-dir", options.work)
     # A signal ends this process at once. The workers die with it, and their janitors clean up.
     for number in signal.SIGINT, signal.SIGTERM:
         signal.signal(number, signal.SIG_DFL)

@@ -54,11 +54,15 @@ def bridge_port(node: int) -> str:
 
 
 class Sandbox:
-    """The network and the disks of one cluster. `root` is deleted when this process exits."""
+    """The network and the disks of one cluster. `root` is deleted when this process exits.
 
-    def __init__(self, root: Path, can_delay_fsyncs: bool):
+    Fsyncs can be delayed only if `slow_fsync` is given, which is the path of the program `slow-fsync`.
+    """
+
+    def __init__(self, root: Path, slow_fsync: str | None):
         assert os.getpgrp() == os.getpid(), "the janitor kills this process group"
         self.root = root
+        self._slow_fsync = slow_fsync
         self._janitor = subprocess.Popen(["sh", "-c", JANITOR, str(os.getpid()), root], stdin=subprocess.PIPE,
                                          stdout=subprocess.DEVNULL, start_new_session=True)
         os.makedirs("/run/netns", exist_ok=True)
@@ -69,13 +73,10 @@ class Sandbox:
         for node in NODES:
             self._connect(node)
             self._mount(node)
-        self._slow_fsync = root / "slow_fsync" if can_delay_fsyncs else None
-        if self._slow_fsync:
-            run("cc", "-O1", "-pthread", "-o", self._slow_fsync, Path(__file__).with_name("slow_fsync.c"))
 
     def launcher(self, node: int) -> list[str]:
         """Returns the prefix of the command that starts the broker of `node`."""
-        return inside(node) + ([str(self._slow_fsync), str(self.root / f"delay{node}")] if self._slow_fsync else [])
+        return inside(node) + ([self._slow_fsync, str(self.root / f"delay{node}")] if self._slow_fsync else [])
 
     def delay_fsyncs(self, nodes: list[int], seconds: float) -> None:
         for node in nodes:

@@ -74,12 +74,12 @@ def run_case(system: System, name: str, prefix: str) -> Result:
 
 
 def main() -> None:
-    system_name, program, scratch, logs = sys.argv[1:]
+    system_name, program, scratch, logs, slow_fsync = sys.argv[1:]
     system = None
     for number, line in enumerate(sys.stdin):
         try:
             if system is None:
-                sandbox = Sandbox(Path(scratch), can_delay_fsyncs=line.startswith(SLOW_MAJORITY))
+                sandbox = Sandbox(Path(scratch), slow_fsync if line.startswith(SLOW_MAJORITY) else None)
                 system = SYSTEMS[system_name](Path(program), sandbox, Path(logs))
                 system.start()
             result = run_case(system, line.strip(), f"case{number}")

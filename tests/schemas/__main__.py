@@ -9,7 +9,6 @@ refers to another. They do so with two registries:
 
 import importlib.util
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -91,8 +90,7 @@ def apicurio(home: Path, cluster: Cluster, registry: Registry, port: int) -> Ite
     settings = {"quarkus.http.host": HOST, "quarkus.http.port": port, "quarkus.management.host": HOST,
                 "quarkus.management.port": port + 1, "apicurio.storage.kind": "kafkasql",
                 "apicurio.kafkasql.bootstrap.servers": cluster.addresses()}
-    java = Path(os.environ["JAVA_HOME"], "bin/java") if "JAVA_HOME" in os.environ else JAVA[0]
-    command = [java, *JAVA[1:], "-Xmx512m", *(f"-D{name}={value}" for name, value in settings.items()),
+    command = [*JAVA, "-Xmx512m", *(f"-D{name}={value}" for name, value in settings.items()),
                "-jar", home / "quarkus-run.jar"]
     log = cluster.dir / "apicurio.log"
     with server(command, port, log):

@@ -152,7 +152,7 @@ class Java:
         command = [*JAVA, "-cp", f"{jars}/*", Path(__file__).with_name("JavaClient.java")]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         if self.process.stdout.readline() != "ready\n":
-            raise RuntimeError("failed to start the Java client, which needs a JDK 17 or newer")
+            raise RuntimeError("failed to start the Java client, which needs a JDK")
 
     def __call__(self, login: Login, topic: str, group: str) -> list[bytes]:
         print(login.write_java_properties(self.properties), topic, group, sep="\t", file=self.process.stdin, flush=True)

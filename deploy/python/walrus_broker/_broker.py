@@ -1,7 +1,5 @@
 """Starts, stops and kills `walrus --dev`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

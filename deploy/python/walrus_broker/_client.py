@@ -1,7 +1,5 @@
 """What a broker and a cluster have in common: the client's settings, and the commands of `walrus-cli`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs three nodes of `walrus --dev` as one cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

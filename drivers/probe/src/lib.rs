@@ -1,11 +1,14 @@
 //! Parses the `BOOTSTRAP` option and checks that every broker of its clusters answers a `Metadata` request.
 //!
 //! librdkafka would report every problem as a timeout, and would not notice one unreachable broker among several.
-//! This crate has no dependencies, so that it builds in seconds.
+//! This crate has neither TLS nor SASL, so that it builds in seconds. Its caller asks the brokers of a secured cluster.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use walrus_properties::{Properties, Security};
 
 /// Timeout for connecting, and for the response.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -13,34 +16,37 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST: [u8; 19] = [0, 0, 0, 15, 0, 3, 0, 4, 0, 0, 0, 1, 255, 255, 0, 0, 0, 0, 0];
 /// The greeting of another protocol, read as a length, is larger than this.
 const RESPONSE_BYTES_MAX: u32 = 1 << 20;
-const SYNTAX: &str = "write a cluster as [NAME=]HOST:PORT,HOST:PORT and separate clusters with a space";
+const SYNTAX: &str =
+    "write a cluster as [NAME=]HOST:PORT,HOST:PORT[@PROPERTIES_FILE] and separate clusters with a space";
 
-/// A cluster that answered.
+/// A cluster of `BOOTSTRAP`.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     /// The name that the user gave, or `cluster-a`, `cluster-b` and so on.
     pub name: String,
     /// Comma-separated `host:port` pairs.
     pub bootstrap: String,
-    pub brokers: usize,
+    /// Its `client.properties`, if that asks for TLS or a login.
+    pub properties: Option<PathBuf>,
+    /// The value of `security.protocol`.
+    pub protocol: &'static str,
+    /// The names of the properties that have no effect.
+    pub unused: Vec<String>,
 }
 
-struct Metadata {
+/// What a broker says about its cluster.
+#[derive(Debug)]
+pub struct Metadata {
     /// The advertised address of each broker.
-    brokers: Vec<String>,
-    cluster_id: String,
+    pub brokers: Vec<String>,
+    pub cluster_id: String,
 }
 
-/// Checks the clusters, each given as `[NAME=]HOST:PORT,...`, and returns them with the replication factor. That is 3
-/// by default, or the size of the smallest cluster if it has fewer brokers.
-pub fn probe(texts: &[String], replicas: Option<&str>) -> Result<(Vec<Cluster>, usize), String> {
-    let parse = |text: &str| {
-        let count = text.parse().ok().filter(|count: &usize| *count > 0);
-        count.ok_or_else(|| format!("invalid REPLICAS `{text}`; give the number of replicas per partition, such as 3"))
-    };
-    let replicas = replicas.map(parse).transpose()?;
+/// Parses clusters of the form `[NAME=][HOST:PORT,...][@FILE]`, and their files. Returns at least one.
+pub fn parse_clusters(texts: &[String]) -> Result<Vec<Cluster>, String> {
     let mut clusters: Vec<Cluster> = Vec::new();
     for (letter, text) in ('a'..).zip(texts.iter().flat_map(|text| text.split_whitespace())) {
+        let (text, file) = text.split_once('@').map_or((text, None), |(text, file)| (text, Some(Path::new(file))));
         let unnamed = format!("cluster-{letter}");
         let (name, bootstrap) = text.split_once('=').unwrap_or((&unnamed, text));
         let is_plain = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
@@ -48,26 +54,84 @@ pub fn probe(texts: &[String], replicas: Option<&str>) -> Result<(Vec<Cluster>, 
         if !is_plain || ["raw", "null"].contains(&name) || clusters.iter().any(|other| other.name == name) {
             return Err(format!("cannot name a cluster `{name}`; choose another name of letters, digits and dashes"));
         }
-        let brokers = count_brokers(bootstrap).map_err(|error| format!("{name}: {error}"))?;
-        clusters.push(Cluster { name: name.to_owned(), bootstrap: bootstrap.to_owned(), brokers });
+        clusters.push(Cluster::new(name, bootstrap, file).map_err(|error| format!("{name}: {error}"))?);
     }
-    let Some(Cluster { name, brokers, .. }) = clusters.iter().min_by_key(|cluster| cluster.brokers).cloned() else {
+    if clusters.is_empty() {
         return Err(format!("BOOTSTRAP is empty; {SYNTAX}"));
+    }
+    Ok(clusters)
+}
+
+/// Returns the TLS and SASL settings in a `client.properties`, and its other properties.
+pub fn read_properties(file: &Path) -> Result<(Security, Properties), String> {
+    let read = || {
+        let text = std::fs::read_to_string(file).map_err(|error| format!("{error}; {SYNTAX}"))?;
+        let mut properties = Properties::parse(&text)?;
+        Ok((properties.take_security()?, properties))
     };
-    match replicas.unwrap_or(brokers.min(3)) {
-        count if count <= brokers => Ok((clusters, count)),
-        count => Err(format!("REPLICAS={count} needs {count} brokers, but {name} has {brokers}; lower REPLICAS")),
+    read().map_err(|error: String| format!("{}: {error}", file.display()))
+}
+
+/// Returns the replication factor for clusters with these names and numbers of brokers. That is 3 by default, or the
+/// size of the smallest cluster if it has fewer brokers.
+pub fn replicas(wanted: Option<&str>, sizes: &[(&str, usize)]) -> Result<usize, String> {
+    let smallest = sizes.iter().min_by_key(|(_, brokers)| *brokers);
+    let Some(text) = wanted else { return Ok(smallest.map_or(3, |(_, brokers)| 3.min(*brokers))) };
+    let Some(count) = text.parse().ok().filter(|count: &usize| *count > 0) else {
+        return Err(format!("invalid REPLICAS `{text}`; give the number of replicas per partition, such as 3"));
+    };
+    match smallest {
+        Some((name, brokers)) if *brokers < count => {
+            Err(format!("REPLICAS={count} needs {count} brokers, but {name} has {brokers}; lower REPLICAS"))
+        }
+        _ => Ok(count),
     }
 }
 
-/// Contacts every bootstrap address and every advertised address, and returns the number of brokers.
-fn count_brokers(bootstrap: &str) -> Result<usize, String> {
+impl Cluster {
+    fn new(name: &str, bootstrap: &str, file: Option<&Path>) -> Result<Cluster, String> {
+        let mut bootstrap = bootstrap.to_owned();
+        let mut security = Security::default();
+        let mut unused = Vec::new();
+        if let Some(file) = file {
+            let mut properties;
+            (security, properties) = read_properties(file)?;
+            if bootstrap.is_empty() {
+                let missing = || format!("{} has no bootstrap.servers; {SYNTAX}", file.display());
+                bootstrap = properties.take("bootstrap.servers").ok_or_else(missing)?.replace(' ', "");
+            }
+            unused = properties.unused().into_iter().map(str::to_owned).collect();
+        }
+
+        for address in bootstrap.split(',') {
+            if address.contains('/') || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
+                return Err(format!("`{address}` is not a host and a port; {SYNTAX}"));
+            }
+        }
+        let properties = file.filter(|_| security != Security::default()).map(Path::to_owned);
+        Ok(Cluster { name: name.to_owned(), bootstrap, properties, protocol: security.protocol(), unused })
+    }
+
+    /// Checks that the bootstrap addresses accept connections, which needs neither TLS nor a login.
+    pub fn reach(&self) -> Result<(), String> {
+        for address in self.bootstrap.split(',') {
+            connect(address).map_err(|why| format!("{}: {address} {why}", self.name))?;
+        }
+        Ok(())
+    }
+
+    /// Contacts every bootstrap address and every advertised address, and returns the number of brokers.
+    ///
+    /// `metadata` asks one address, as [`plaintext_metadata`] does.
+    pub fn count_brokers(&self, metadata: impl Fn(&str) -> Result<Metadata, String>) -> Result<usize, String> {
+        count_brokers(&self.bootstrap, metadata).map_err(|error| format!("{}: {error}", self.name))
+    }
+}
+
+fn count_brokers(bootstrap: &str, metadata: impl Fn(&str) -> Result<Metadata, String>) -> Result<usize, String> {
     let mut first: Option<Metadata> = None;
     for address in bootstrap.split(',') {
-        if address.contains('/') || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
-            return Err(format!("`{address}` is not a host and a port; {SYNTAX}"));
-        }
-        let found = metadata(address).map_err(|why| format!("{address} {why}; check the address and the broker"))?;
+        let found = metadata(address).map_err(|why| format!("{address} {why}"))?;
         if first.as_ref().is_some_and(|first| first.cluster_id != found.cluster_id) {
             return Err(format!("the addresses {bootstrap} belong to different clusters; {SYNTAX}"));
         }
@@ -81,22 +145,27 @@ fn count_brokers(bootstrap: &str) -> Result<usize, String> {
             Err(why) => why,
         };
         return Err(format!(
-            "a broker advertises {address}, which {why}; make it advertise an address that this machine can reach \
+            "a broker advertises {address}, which {why}. It must advertise an address that this machine can reach \
              (Kafka: advertised.listeners, Walrus: --client-advertise-host)"
         ));
     }
     Ok(brokers.len())
 }
 
-/// Requests the metadata. An error completes a sentence whose subject is the address.
-fn metadata(address: &str) -> Result<Metadata, String> {
+/// Opens a connection. An error completes a sentence whose subject is the address.
+pub fn connect(address: &str) -> Result<TcpStream, String> {
     let connect = || {
         let mut failure = io::ErrorKind::NotFound.into();
         let mut addresses = address.to_socket_addrs()?;
         let stream = addresses.find_map(|to| TcpStream::connect_timeout(&to, TIMEOUT).map_err(|e| failure = e).ok());
         stream.ok_or(failure)
     };
-    let mut stream = connect().map_err(|error: io::Error| format!("is unreachable ({error})"))?;
+    connect().map_err(|error: io::Error| format!("is unreachable ({error}); check the address and the broker"))
+}
+
+/// Requests the metadata without TLS or a login. An error completes a sentence whose subject is the address.
+pub fn plaintext_metadata(address: &str) -> Result<Metadata, String> {
+    let mut stream = connect(address)?;
     let mut exchange = || {
         stream.set_read_timeout(Some(TIMEOUT)).and_then(|()| stream.write_all(&REQUEST)).ok()?;
         let length = Some(number::<4>(&mut stream)?).filter(|length| *length <= RESPONSE_BYTES_MAX)?;
@@ -105,7 +174,9 @@ fn metadata(address: &str) -> Result<Metadata, String> {
         // The correlation id is followed by the throttle time.
         parse(response.strip_prefix(&REQUEST[8..12])?.get(4..)?)
     };
-    exchange().ok_or_else(|| "does not answer Kafka requests (TLS and SASL are not supported)".to_owned())
+    exchange().ok_or_else(|| {
+        "does not answer Kafka requests in plaintext; if it needs TLS or a login, add @client.properties".to_owned()
+    })
 }
 
 fn parse(mut bytes: &[u8]) -> Option<Metadata> {

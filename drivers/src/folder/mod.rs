@@ -5,7 +5,7 @@
 //!              ├─ protocol, start, config     Folder ─▶ FolderSystem, which needs no Rust of its own
 //!              └─ [vanilla] [tuned] …         settings of a run: Setup::settings
 //! ```
-//! `drivers/systems/README.md` documents the format.
+//! `docs/benchmark-reference.md` documents the format.
 
 mod launch;
 mod system;
@@ -135,7 +135,7 @@ fn path(dir: Option<&Path>, name: &str) -> PathBuf {
 fn invalid(path: &Path, why: &dyn std::fmt::Display) -> DriverError {
     DriverError::Unavailable {
         cause: format!("{}: {}", path.display(), why.to_string().trim_end()),
-        remedy: "fix the file; see drivers/systems/README.md".into(),
+        remedy: "fix the file; see docs/benchmark-reference.md".into(),
     }
 }
 

@@ -1,21 +1,21 @@
 //! Manages Kafka's broker processes: format, start, wait for readiness, kill, restart and stop.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
 use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::types::RDKafkaType;
+use walrus_ssh::Program;
 
 use super::light::Admin;
 use super::settings::Settings;
 use super::tls::{self, Tls};
 use super::{STOP_GRACE, libs};
-use crate::ports::free_ports;
+use crate::ports::two_for_each_node;
 use crate::process::{Launch, io_error};
-use crate::{Cluster, DriverError, Nodes, SUSPENDABLE, Server, Setup};
+use crate::{Cluster, DriverError, Host, Nodes, Process, SUSPENDABLE, Server, Setup};
 
 /// Any 16 bytes in URL-safe base64.
 const CLUSTER_ID: &str = "d2FscnVzLWJlbmNobWFyaw";
@@ -32,11 +32,13 @@ const TIERED_STORAGE: [(&str, &str); 5] = [
     ("rlmm.config.remote.log.metadata.topic.replication.factor", "1"),
     ("rlmm.config.remote.log.metadata.topic.min.isr", "1"),
 ];
+/// Lets a consumer read from a follower in its rack (KIP-392), as Walrus always does.
+const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
 
 /// The first nodes of a cluster are also its controllers. Kafka's documentation advises three.
 const CONTROLLERS_MAX: u32 = 3;
 
-/// A KRaft cluster on this machine.
+/// A KRaft cluster.
 pub(super) struct Broker {
     nodes: Nodes,
     endpoint: String,
@@ -54,9 +56,9 @@ impl Broker {
     /// Formats the data directory, starts the brokers, and waits until they are ready.
     pub(super) fn start(setup: &Setup) -> Result<Broker, DriverError> {
         let settings = Settings::new(setup)?;
-        let free = free_ports(2 * setup.all_nodes() as usize)?;
+        let free = two_for_each_node(setup)?;
         let ports: Vec<Ports> =
-            free.chunks_exact(2).map(|pair| Ports { client: pair[0], controller: pair[1] }).collect();
+            free.as_chunks::<2>().0.iter().map(|pair| Ports { client: pair[0], controller: pair[1] }).collect();
         // Only the first start gets the long timeouts: a restarted broker must wait until its old session expires.
         let is_suspendable = setup.variant.iter().any(|word| word == SUSPENDABLE);
 
@@ -89,7 +91,7 @@ impl Broker {
 
     fn unpace(&self) {
         #[cfg(target_os = "linux")]
-        if let Err(error) = self.nodes.pids().into_iter().try_for_each(super::unpace::unpace_listeners) {
+        if let Err(error) = self.pids().into_iter().try_for_each(super::unpace::unpace_listeners) {
             eprintln!("warning: failed to disable TCP pacing for Kafka ({error}); BBR, if in use, slows it down");
         }
     }
@@ -171,7 +173,13 @@ fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: u32) ->
     let dir = setup.node_dir(node_id);
     let properties = write_properties(setup, settings, ports, node_id)?;
     let class_path = if setup.has_bucket { libs::tiered_class_path } else { libs::class_path };
-    let mut launch = Launch::new(libs::java()?, dir.join("broker.log"));
+    let host = setup.host(node_id);
+    let (java, class_path) = match &host.ssh {
+        Some(ssh) => libs::on_host(ssh, &setup.tools)?,
+        None => (libs::java()?, class_path(&setup.tools)?),
+    };
+
+    let mut launch = Launch::new(java, dir.join("broker.log"));
     for flag in settings.jvm_flags()? {
         launch = launch.arg(flag);
     }
@@ -181,9 +189,16 @@ fn prepare(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: u32) ->
         .arg(libs::QUIET_FLAG)
         .arg("-Dorg.slf4j.simpleLogger.showDateTime=true")
         .arg("-cp")
-        .arg(class_path(&setup.tools)?);
-    format_storage(&launch, &properties, settings.tls.as_ref())?;
-    Ok(launch.arg("kafka.Kafka").arg(&properties).slow_fsync(setup.has_slow_fsync).on(&setup.host(node_id)))
+        .arg(class_path);
+
+    // This writes the cluster id, without which a broker does not start, and the user of `tls`.
+    let format = ["kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c"];
+    let format = format.into_iter().fold(launch.clone(), Launch::arg).arg(&properties);
+    let format = settings.tls.iter().flat_map(Tls::kafka_format_args).fold(format, Launch::arg);
+    // A memory limit or a throttled disk is meant for the broker only.
+    format.on(&Host { ssh: host.ssh.clone(), ..Host::default() }).run("format Kafka's storage directory")?;
+
+    Ok(launch.arg("kafka.Kafka").arg(&properties).slow_fsync(setup.has_slow_fsync).on(&host))
 }
 
 impl Server for Broker {
@@ -191,8 +206,12 @@ impl Server for Broker {
         &self.endpoint
     }
 
-    fn pids(&self) -> Vec<u32> {
-        self.nodes.pids()
+    fn processes(&self) -> Vec<Process> {
+        self.nodes.processes()
+    }
+
+    fn signal(&mut self, signal: libc::c_int) -> Result<(), DriverError> {
+        self.nodes.signal_all(signal)
     }
 
     fn as_cluster(&mut self) -> Result<&mut dyn Cluster, DriverError> {
@@ -217,7 +236,7 @@ impl Server for Broker {
     }
 }
 
-/// Writes a node's `server.properties` into its directory and returns the file's path.
+/// Writes a node's `server.properties` and returns the file's path on the node's machine.
 fn write_properties(setup: &Setup, settings: &Settings, ports: &[Ports], node_id: u32) -> Result<PathBuf, DriverError> {
     let dir = setup.node_dir(node_id);
     std::fs::create_dir_all(&dir).map_err(|source| io_error(&format!("creating {}", dir.display()), source))?;
@@ -233,6 +252,10 @@ fn write_properties(setup: &Setup, settings: &Settings, ports: &[Ports], node_id
         ("broker", for_clients.clone())
     };
 
+    // By default the metadata stays off a host's throttled disk, as it would with dedicated controllers.
+    let storage_dir = setup.storage_dir(node_id);
+    let metadata_dir = if host.disk.is_some() && !host.is_metadata_on_disk { &dir } else { &storage_dir };
+
     let voters: Vec<String> = controllers.map(|id| format!("{id}@{}", controller_address(id))).collect();
     let mut fixed = vec![
         ("process.roles", roles.into()),
@@ -242,11 +265,14 @@ fn write_properties(setup: &Setup, settings: &Settings, ports: &[Ports], node_id
         ("listeners", listeners),
         ("advertised.listeners", for_clients),
         ("listener.security.protocol.map", format!("CONTROLLER:PLAINTEXT,{protocol}:{protocol}")),
-        ("log.dirs", host.disk.as_ref().unwrap_or(&dir).join("logs").display().to_string()),
-        // The metadata stays off a host's throttled disk, as it would with dedicated controllers.
-        ("metadata.log.dir", dir.join("logs").display().to_string()),
+        ("log.dirs", storage_dir.join("logs").display().to_string()),
+        ("metadata.log.dir", metadata_dir.join("logs").display().to_string()),
     ];
     fixed.extend(settings.tls.iter().flat_map(Tls::kafka_properties));
+    if let Some(rack) = host.rack {
+        fixed.push(("broker.rack", rack));
+        fixed.push(("replica.selector.class", RACK_AWARE_SELECTOR.into()));
+    }
     if let Some(bucket_dir) = setup.bucket_dir() {
         fixed.extend(TIERED_STORAGE.map(|(name, value)| (name, value.to_owned())));
         fixed.push(("remote.log.metadata.manager.listener.name", protocol.into()));
@@ -254,22 +280,12 @@ fn write_properties(setup: &Setup, settings: &Settings, ports: &[Ports], node_id
     }
 
     let text = settings.server_properties(&fixed);
+    if let Some(ssh) = host.ssh {
+        let script = r#"mkdir -p "$0" && printf %s "$1" > "$0/server.properties""#;
+        ssh.output(&Program::new(["sh", "-c", script, &storage_dir.to_string_lossy(), &text]))?;
+        return Ok(storage_dir.join("server.properties"));
+    }
     let path = dir.join("server.properties");
     std::fs::write(&path, text).map_err(|source| io_error(&format!("writing {}", path.display()), source))?;
     Ok(path)
-}
-
-/// Writes the cluster id, without which a broker does not start, and the user of `tls` to the storage directory.
-fn format_storage(java: &Launch, properties: &Path, tls: Option<&Tls>) -> Result<(), DriverError> {
-    let output = Command::new(&java.program)
-        .args(&java.args)
-        .args(["kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c"])
-        .arg(properties)
-        .args(tls.iter().flat_map(|tls| tls.kafka_format_args()))
-        .output()
-        .map_err(|source| io_error("formatting Kafka's storage directory", source))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(DriverError::System(format!("failed to format Kafka's storage directory: {}", libs::last_lines(&output))))
 }

@@ -5,7 +5,7 @@ use std::ptr;
 use std::time::{Duration, Instant};
 
 use rdkafka::client::{Client, DefaultClientContext};
-use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::error::KafkaError;
 use rdkafka::types::{RDKafkaRespErr, RDKafkaType};
 use rdkafka::{ClientConfig, Message, bindings as sys};
@@ -161,20 +161,25 @@ pub(super) struct KafkaGroupMember<'a> {
     consumer: BaseConsumer,
     topics: &'a [String],
     partitions: usize,
+    commits_each_poll: bool,
     joined: Vec<u8>,
 }
 
 impl<'a> KafkaGroupMember<'a> {
-    pub(super) fn new(config: &ClientConfig, topics: &'a [String], partitions: usize) -> Result<Self, DriverError> {
+    pub(super) fn new(
+        config: &ClientConfig,
+        topics: &'a [String],
+        partitions: usize,
+        commits_each_poll: bool,
+    ) -> Result<Self, DriverError> {
         let consumer: BaseConsumer = config.create().map_err(|error| kafka_error("creating a consumer", &error))?;
         let names: Vec<&str> = topics.iter().map(String::as_str).collect();
         consumer.subscribe(&names).map_err(|error| kafka_error("subscribing", &error))?;
-        Ok(KafkaGroupMember { consumer, topics, partitions, joined: Vec::new() })
+        Ok(KafkaGroupMember { consumer, topics, partitions, commits_each_poll, joined: Vec::new() })
     }
-}
 
-impl GroupMember for KafkaGroupMember<'_> {
-    fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(usize, &[u8])) -> Result<usize, DriverError> {
+    /// Passes on the records that have arrived, and returns their number.
+    fn poll(&mut self, wait: Duration, sink: &mut dyn FnMut(usize, &[u8])) -> Result<usize, DriverError> {
         use rdkafka::error::RDKafkaErrorCode::{AllBrokersDown, BrokerTransportFailure};
         for records in 0..GROUP_RECORDS_MAX {
             let message = match self.consumer.poll(if records == 0 { wait } else { Duration::ZERO }) {
@@ -190,6 +195,23 @@ impl GroupMember for KafkaGroupMember<'_> {
             sink(topic * self.partitions + message.partition() as usize, record);
         }
         Ok(GROUP_RECORDS_MAX)
+    }
+}
+
+impl GroupMember for KafkaGroupMember<'_> {
+    fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(usize, &[u8])) -> Result<usize, DriverError> {
+        let records = self.poll(wait, sink)?;
+        if self.commits_each_poll && records > 0 {
+            let committed = self.consumer.commit_consumer_state(CommitMode::Async);
+            committed.map_err(|error| kafka_error("committing offsets", &error))?;
+        }
+        Ok(records)
+    }
+
+    fn set_paused(&mut self, is_paused: bool) -> Result<(), DriverError> {
+        let change = if is_paused { BaseConsumer::pause } else { BaseConsumer::resume };
+        let changed = self.consumer.assignment().and_then(|partitions| change(&self.consumer, &partitions));
+        changed.map_err(|error| kafka_error("pausing or resuming a consumer", &error))
     }
 
     fn assigned(&self) -> usize {

@@ -1,5 +1,10 @@
 //! Drives Kafka through its Java client: one source file, run directly by the `java` launcher.
 
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use walrus_ssh::{Program, SshHost};
+
 use super::{KafkaSession, libs, start_broker};
 use crate::process::io_error;
 use crate::{Client, Deployment, DriverError, Guarantees, Server, Session, Setup, System, Tools};
@@ -32,8 +37,12 @@ impl System for KafkaJava {
         super::Kafka.name()
     }
 
-    fn version(&self, _tools: &Tools) -> String {
-        format!("{}, kafka-clients {}", libs::broker_version(), libs::KAFKA_VERSION)
+    fn version(&self, tools: &Tools) -> String {
+        format!("{}, kafka-clients {}", libs::broker_version(tools), libs::KAFKA_VERSION)
+    }
+
+    fn server_files(&self, tools: &Tools) -> Option<PathBuf> {
+        super::Kafka.server_files(tools)
     }
 
     fn check(&self, tools: &Tools) -> Result<(), DriverError> {
@@ -49,15 +58,22 @@ impl System for KafkaJava {
         Ok(Box::new(KafkaSession::open(setup)?.with_flushes(setup.durability)))
     }
 
-    fn worker_command(&self, setup: &Setup) -> Result<Option<Vec<String>>, DriverError> {
-        let source = setup.data_dir.join("KafkaWorker.java");
-        std::fs::create_dir_all(&setup.data_dir)
-            .and_then(|()| std::fs::write(&source, WORKER_SOURCE))
-            .map_err(|error| io_error(&format!("writing {}", source.display()), error))?;
+    fn worker_command(&self, setup: &Setup, host: Option<&Arc<SshHost>>) -> Result<Option<Vec<String>>, DriverError> {
+        let source = host.map_or(setup.data_dir.as_path(), |host| host.root()).join("KafkaWorker.java");
+        let (java, class_path) = if let Some(host) = host {
+            let write = r#"printf %s "$1" > "$0""#;
+            host.output(&Program::new(["sh", "-c", write, &source.to_string_lossy(), WORKER_SOURCE]))?;
+            libs::on_host(host, &setup.tools)?
+        } else {
+            std::fs::create_dir_all(&setup.data_dir)
+                .and_then(|()| std::fs::write(&source, WORKER_SOURCE))
+                .map_err(|error| io_error(&format!("writing {}", source.display()), error))?;
+            (libs::java()?, libs::class_path(&setup.tools)?)
+        };
+
         let heap_mb = super::settings::Settings::new(setup)?.client_heap_mb()?;
-        let class_path = libs::class_path(&setup.tools)?;
         Ok(Some(vec![
-            libs::java()?.display().to_string(),
+            java.display().to_string(),
             format!("-Xms{heap_mb}m"),
             format!("-Xmx{heap_mb}m"),
             libs::QUIET_FLAG.into(),

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::OnceLock;
 
+use walrus_ssh::SshHost;
+
 use crate::process::io_error;
 use crate::{DriverError, Tools};
 
@@ -24,6 +26,11 @@ pub fn default_libs_dir() -> PathBuf {
     home.join(".cache/walrus").join(format!("kafka-libs-{KAFKA_VERSION}"))
 }
 
+/// Returns the directory of the jars.
+pub(super) fn libs_dir(tools: &Tools) -> PathBuf {
+    tools.kafka_libs.clone().unwrap_or_else(default_libs_dir)
+}
+
 /// Checks for Java and the jars.
 pub(super) fn check(tools: &Tools) -> Result<(), DriverError> {
     java().and_then(|_| class_path(tools)).map(drop)
@@ -37,13 +44,13 @@ pub(super) fn check_compiler() -> Result<(), DriverError> {
     }
     Err(DriverError::Unavailable {
         cause: "Kafka's Java client needs a JDK, and this Java has no compiler".into(),
-        remedy: "install it: `make setup`, or `sudo apt-get install -y openjdk-17-jdk-headless`".into(),
+        remedy: "install it: `make setup`, or `sudo apt-get install -y openjdk-25-jdk-headless`".into(),
     })
 }
 
 /// Returns the broker's class path.
 pub(super) fn class_path(tools: &Tools) -> Result<OsString, DriverError> {
-    let dir = tools.kafka_libs.clone().unwrap_or_else(default_libs_dir);
+    let dir = libs_dir(tools);
     if dir.join(format!("kafka_2.13-{KAFKA_VERSION}.jar")).is_file() {
         return Ok(dir.join("*").into_os_string());
     }
@@ -53,10 +60,17 @@ pub(super) fn class_path(tools: &Tools) -> Result<OsString, DriverError> {
     })
 }
 
+/// Returns the paths of Java and of the broker's classes on another machine.
+pub(super) fn on_host(host: &SshHost, tools: &Tools) -> Result<(PathBuf, OsString), DriverError> {
+    let dir = host.copy_of(&libs_dir(tools));
+    let found = host.facts().text("java").zip(dir).map(|(java, dir)| (java.into(), format!("{dir}/*").into()));
+    found.ok_or_else(|| DriverError::System(format!("{} lacks Java or Kafka's jars", host.entry())))
+}
+
 /// Returns the class path of a broker with tiered storage. Kafka has a storage plugin only among its test fixtures.
 /// Their jar is in a subdirectory, so that no other broker loads it.
 pub(super) fn tiered_class_path(tools: &Tools) -> Result<OsString, DriverError> {
-    let dir = tools.kafka_libs.clone().unwrap_or_else(default_libs_dir).join("tiered");
+    let dir = libs_dir(tools).join("tiered");
     let jar = dir.join(format!("kafka-storage-{KAFKA_VERSION}-test-fixtures.jar"));
     if !jar.is_file() {
         return Err(DriverError::Unavailable {
@@ -95,8 +109,8 @@ pub(super) fn check_broker_settings<'a>(
 }
 
 /// Returns a description such as `Apache Kafka 4.4.0 on Java 17.0.15`.
-pub(super) fn broker_version() -> String {
-    let java = java().and_then(|program| java_version(&program));
+pub(super) fn broker_version(tools: &Tools) -> String {
+    let java = tools.broker_java.clone().map_or_else(|| java().and_then(|program| java_version(&program)), Ok);
     format!("Apache Kafka {KAFKA_VERSION} on Java {}", java.unwrap_or_else(|_| "(none)".into()))
 }
 
@@ -114,7 +128,7 @@ pub(super) fn java() -> Result<PathBuf, DriverError> {
 fn java_in(path: &OsStr) -> Result<PathBuf, DriverError> {
     let program = find_program("java", path).ok_or_else(|| DriverError::Unavailable {
         cause: "Kafka's broker needs Java, and there is none on the PATH".into(),
-        remedy: "install one: `make setup`, or `sudo apt-get install -y openjdk-17-jdk-headless`".into(),
+        remedy: "install one: `make setup`, or `sudo apt-get install -y openjdk-25-jdk-headless`".into(),
     })?;
     new_enough(program)
 }
@@ -127,7 +141,7 @@ fn new_enough(program: PathBuf) -> Result<PathBuf, DriverError> {
     }
     Err(DriverError::Unavailable {
         cause: format!("Kafka's broker needs Java {JAVA_MAJOR_MIN}, {} is {version}", program.display()),
-        remedy: "install a newer one: `sudo apt-get install -y openjdk-17-jdk-headless`".into(),
+        remedy: "install a newer one: `sudo apt-get install -y openjdk-25-jdk-headless`".into(),
     })
 }
 
@@ -149,7 +163,7 @@ fn run(command: &mut Command) -> Result<Output, DriverError> {
 }
 
 /// Returns the last lines of a failed program's stdout and stderr, without stack frames.
-pub(super) fn last_lines(output: &Output) -> String {
+fn last_lines(output: &Output) -> String {
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     let text = String::from_utf8_lossy(&text);
     let says_something = |line: &&str| !line.trim().is_empty() && !line.starts_with("\tat ");
@@ -180,6 +194,6 @@ mod tests {
         std::fs::write(&program, "#!/bin/sh\necho 'openjdk version \"11.0.2\"' >&2\n").unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
         let error = java_in(dir.path().as_os_str()).unwrap_err().to_string();
-        assert!(error.contains("11.0.2") && error.contains("openjdk-17"), "{error}");
+        assert!(error.contains("11.0.2") && error.contains("openjdk-25"), "{error}");
     }
 }

@@ -9,6 +9,7 @@
 //! light/       a minimal client, for rows in which librdkafka would be the limit
 //! unpace.rs    the same congestion control as Walrus
 //! tls.rs       the same certificates, cipher and login for both brokers
+//! remote.rs    the login, the rights and the clean-up on a cluster that someone else runs
 //! on_walrus.rs the same client with the Walrus broker
 //! ```
 //!
@@ -24,6 +25,7 @@ mod light;
 mod offsets;
 mod on_walrus;
 mod producer;
+pub(crate) mod remote;
 mod session;
 mod settings;
 mod tls;
@@ -31,11 +33,13 @@ mod transactions;
 #[cfg(target_os = "linux")]
 mod unpace;
 
+use std::path::PathBuf;
+
 pub(crate) use broker::is_responding;
 pub use java::KafkaJava;
 pub use libs::{KAFKA_VERSION, default_libs_dir};
 pub use on_walrus::WalrusKafka;
-pub(crate) use session::{KafkaSession, remove_prefixed};
+pub(crate) use session::KafkaSession;
 
 use crate::{Client, Deployment, DriverError, Durability, Guarantees, Server, Session, Setup, System, Tools, Usage};
 
@@ -67,8 +71,12 @@ impl System for Kafka {
         guarantees(setup)
     }
 
-    fn version(&self, _tools: &Tools) -> String {
-        format!("{}, {}", libs::broker_version(), client_version())
+    fn version(&self, tools: &Tools) -> String {
+        format!("{}, {}", libs::broker_version(tools), client_version())
+    }
+
+    fn server_files(&self, tools: &Tools) -> Option<PathBuf> {
+        Some(libs::libs_dir(tools))
     }
 
     fn check(&self, tools: &Tools) -> Result<(), DriverError> {
@@ -133,8 +141,8 @@ fn server_key(setup: &Setup) -> String {
     let described = settings::Settings::new(setup).and_then(|settings| {
         let jvm = settings.jvm_flags()?.join(" ");
         let properties = settings.server_properties(&[]);
-        let Setup { nodes, security_dir, has_bucket, has_slow_fsync, .. } = setup;
-        Ok(format!("kafka {nodes} {security_dir:?} {has_bucket} {has_slow_fsync} {jvm} {properties}"))
+        let Setup { nodes, hosts, security_dir, has_bucket, has_slow_fsync, .. } = setup;
+        Ok(format!("kafka {nodes} {hosts:?} {security_dir:?} {has_bucket} {has_slow_fsync} {jvm} {properties}"))
     });
     // Invalid settings are reported when the broker starts.
     described.unwrap_or_else(|_| format!("{:?} {}", setup.durability, setup.settings))

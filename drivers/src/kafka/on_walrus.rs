@@ -1,6 +1,9 @@
 //! Drives Walrus with Kafka's client, so that only the broker differs from Kafka's row.
 //!
-//! In the variant `rotating`, the topics are registered with `rotate=always`, which every release understands.
+//! In the variant `rotating`, the topics are registered with `rotate=always`, which every release understands. In
+//! the variant `all`, their `min.insync.replicas` makes a write wait for every replica.
+
+use std::path::PathBuf;
 
 use super::settings::Settings;
 use super::{KafkaSession, broker, tls};
@@ -39,6 +42,10 @@ impl System for WalrusKafka {
         format!("{}, {}", Walrus.version(tools), super::client_version())
     }
 
+    fn server_files(&self, tools: &Tools) -> Option<PathBuf> {
+        Walrus.server_files(tools)
+    }
+
     fn check(&self, tools: &Tools) -> Result<(), DriverError> {
         Walrus.check(tools)
     }
@@ -62,9 +69,13 @@ impl System for WalrusKafka {
     }
 
     fn open(&self, setup: &Setup) -> Result<Box<dyn Session>, DriverError> {
-        let session = KafkaSession::open(&of_client(setup))?;
+        let mut session = KafkaSession::open(&of_client(setup))?;
+        if setup.variant.iter().any(|word| word == "all") {
+            session = session.with_all_replicas_in_sync();
+        }
         if !setup.variant.iter().any(|word| word == "rotating") {
-            return Ok(Box::new(session));
+            let session = session.with_leader_rack(setup.leader_rack.clone());
+            return Ok(Box::new(session.with_rotation(walrus::rotation(setup)?)));
         }
 
         let segment_bytes = setup.segment_bytes.or(Some(ROTATING_SEGMENT_BYTES));
@@ -73,9 +84,10 @@ impl System for WalrusKafka {
     }
 }
 
-/// Returns the setup without the broker's settings.
+/// Returns the setup without the settings that only Walrus has.
 fn of_client(setup: &Setup) -> Setup {
     let mut client = setup.clone();
     client.settings.remove(SERVER);
+    client.settings.remove(walrus::ROTATION);
     client
 }

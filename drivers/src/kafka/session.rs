@@ -10,9 +10,9 @@ use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::client::{Client, DefaultClientContext};
 use rdkafka::error::RDKafkaErrorCode;
-use rdkafka::groups::GroupInfo;
 use rdkafka::metadata::MetadataTopic;
 use rdkafka::types::RDKafkaType;
+use walrus_common::types::Rotation;
 
 use super::consumer::{KafkaConsumer, KafkaGroupMember, watermarks};
 use super::light::{self, LightConsumer, LightProducer, ShareConsumer, ShareFetch};
@@ -60,6 +60,7 @@ pub(crate) struct KafkaSession {
     producers: u32,
     has_keys: bool,
     assignor: Option<Assignor>,
+    commits_each_poll: bool,
     usage: Usage,
     replicas: i32,
     /// The replica sets that partitions use in turn, leader first. Empty if the broker chooses.
@@ -99,12 +100,31 @@ impl KafkaSession {
             producers: setup.producers,
             has_keys: setup.has_keys,
             assignor: setup.assignor,
+            commits_each_poll: setup.commits_each_poll,
             usage: setup.usage,
             replicas: setup.replicas.cast_signed(),
             replica_sets: replica_sets(setup),
             topic_creator: None,
             instances: Mutex::new(vec![None; instances]),
         })
+    }
+
+    /// Sets the rack in which the leaders of the session's topics belong, which only Walrus accepts.
+    pub(super) fn with_leader_rack(mut self, rack: Option<String>) -> KafkaSession {
+        self.topic_config.extend(rack.map(|rack| ("walrus.leader.racks", rack)));
+        self
+    }
+
+    /// Sets the rotation of the session's topics, which only Walrus accepts.
+    pub(super) fn with_rotation(mut self, rotation: Option<Rotation>) -> KafkaSession {
+        self.topic_config.extend(rotation.map(|rotation| ("walrus.rotation", rotation.to_string())));
+        self
+    }
+
+    /// Makes a write to the session's topics need every replica.
+    pub(super) fn with_all_replicas_in_sync(mut self) -> KafkaSession {
+        self.topic_config.push(("min.insync.replicas", self.replicas.to_string()));
+        self
     }
 
     /// Makes Kafka fsync each batch of the session's topics, if the durability asks for that.
@@ -212,6 +232,8 @@ fn replica_sets(setup: &Setup) -> Vec<Vec<i32>> {
         let starting_at = |first| (0..setup.replicas).map(|next| (first + next) % setup.nodes + 1).collect();
         sets = (0..setup.nodes).map(starting_at).collect();
     }
+    let first = (setup.first_partition as usize).checked_rem(sets.len());
+    sets.rotate_left(first.unwrap_or(0));
     sets.into_iter().map(|set| set.into_iter().map(u32::cast_signed).collect()).collect()
 }
 
@@ -361,36 +383,11 @@ impl Session for KafkaSession {
             };
             config.set("partition.assignment.strategy", name);
         }
-        Ok(Box::new(KafkaGroupMember::new(&config, &self.topics, self.partitions)?))
-    }
-}
-
-/// Deletes the topics and groups whose names start with `prefix`, and waits until the cluster no longer lists them.
-pub(crate) fn remove_prefixed(endpoint: &str, prefix: &str) -> Result<(), DriverError> {
-    let failed = |error| kafka_error("removing the topics and groups", &error);
-    let mut config = ClientConfig::new();
-    let admin: AdminClient<DefaultClientContext> =
-        config.set("bootstrap.servers", endpoint).create().map_err(failed)?;
-    let deadline = Instant::now() + ADMIN_TIMEOUT;
-    let options = AdminOptions::new();
-    while Instant::now() < deadline {
-        // Lets a request of a killed worker, or the previous deletion, take effect.
-        std::thread::sleep(Duration::from_millis(500));
-        let metadata = admin.inner().fetch_metadata(None, ADMIN_TIMEOUT).map_err(failed)?;
-        let list = admin.inner().fetch_group_list(None, ADMIN_TIMEOUT).map_err(failed)?;
-        let is_ours = |name: &&str| name.starts_with(prefix);
-        let topics: Vec<&str> = metadata.topics().iter().map(MetadataTopic::name).filter(is_ours).collect();
-        let groups: Vec<&str> = list.groups().iter().map(GroupInfo::name).filter(is_ours).collect();
-        // The result for each name is ignored, because the next listing shows what is left.
-        if !topics.is_empty() {
-            block_on(admin.delete_topics(&topics, &options)).map_err(failed)?;
-        } else if !groups.is_empty() {
-            block_on(admin.delete_groups(&groups, &options)).map_err(failed)?;
-        } else {
-            return Ok(());
+        if self.commits_each_poll {
+            config.set("enable.auto.commit", "false");
         }
+        Ok(Box::new(KafkaGroupMember::new(&config, &self.topics, self.partitions, self.commits_each_poll)?))
     }
-    Err(DriverError::System(format!("the cluster still lists some of them after {ADMIN_TIMEOUT:?}")))
 }
 
 /// Creates a librdkafka client that delivers `events` through its queue instead of callbacks.
@@ -412,7 +409,7 @@ pub(super) fn c_name(topic: &str) -> Result<CString, DriverError> {
 }
 
 /// Runs a future to completion on this thread. Only the admin client is asynchronous.
-fn block_on<F: Future>(future: F) -> F::Output {
+pub(super) fn block_on<F: Future>(future: F) -> F::Output {
     struct Unpark(std::thread::Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -441,6 +438,9 @@ pub(super) mod tests {
         let sets = |nodes| replica_sets(&Setup { nodes, replicas: nodes, ..Setup::default() });
         assert_eq!(sets(3), [vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]]);
         assert!(sets(1).is_empty());
+
+        let of_later_worker = replica_sets(&Setup { nodes: 3, first_partition: 4, ..Setup::default() });
+        assert_eq!(of_later_worker, [[2], [3], [1]]);
     }
 
     /// Returns a setup with one producer, one topic, page-cache durability and no settings.

@@ -50,6 +50,8 @@ pub(super) struct Settings {
     values: BTreeMap<String, String>,
     jvm: Vec<String>,
     replicas: u32,
+    /// Replication factor of the internal topics.
+    internal_replicas: u32,
     codec: Option<Codec>,
     idempotent: bool,
     is_light: bool,
@@ -75,11 +77,14 @@ impl Settings {
                 return Err(bad_setting(key, &known));
             }
         }
+        values.extend(setup.client_rack.clone().map(|rack| ("client.client.rack".to_owned(), rack)));
         let has_word = |word: &str| setup.variant.iter().any(|w| w == word);
         Ok(Settings {
             values,
             jvm,
             replicas: setup.replicas,
+            // Brokers that share a machine would only compete for it with further replicas.
+            internal_replicas: if setup.ssh_hosts().is_empty() { 1 } else { setup.nodes.min(3) },
             codec: setup.codec,
             idempotent: has_word("idempotent"),
             is_light: Client::of_kafka(&setup.variant) == Client::Light,
@@ -125,10 +130,10 @@ impl Settings {
     pub(super) fn server_properties(&self, fixed: &[(&str, String)]) -> String {
         let mut lines: BTreeMap<String, String> = BTreeMap::new();
         for internal in ["offsets.topic", "transaction.state.log", "share.coordinator.state.topic"] {
-            lines.insert(format!("{internal}.replication.factor"), "1".into());
+            lines.insert(format!("{internal}.replication.factor"), self.internal_replicas.to_string());
         }
         for internal in ["transaction.state.log", "share.coordinator.state.topic"] {
-            lines.insert(format!("{internal}.min.isr"), "1".into());
+            lines.insert(format!("{internal}.min.isr"), (self.internal_replicas / 2 + 1).to_string());
         }
         // A mistyped topic name must fail instead of creating a topic.
         lines.insert("auto.create.topics.enable".into(), "false".into());

@@ -286,7 +286,7 @@ impl Token<'_> {
             (b'-', _) => Token::Error(line),
             _ => Token::Line(line),
         };
-        Some((token, after)).filter(|_| input.len() >= after)
+        (input.len() >= after).then_some((token, after))
     }
 }
 

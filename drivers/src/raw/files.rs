@@ -86,9 +86,7 @@ impl LogFile {
     /// Wraps around to offset 0 if the write does not fit.
     fn reserve_in_ring(&self, length: u64, ring_bytes: u64) -> u64 {
         let fits = |end: u64| if end + length <= ring_bytes { end } else { 0 };
-        let taken = self.end.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |end| Some(fits(end) + length));
-        // Cannot fail: the closure always returns a value.
-        fits(taken.unwrap_or_default())
+        fits(self.end.update(Ordering::Relaxed, Ordering::Relaxed, |end| fits(end) + length))
     }
 
     /// Records a write to the page cache, and starts writeback once enough has accumulated.

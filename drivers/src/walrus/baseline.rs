@@ -2,6 +2,7 @@
 //!
 //! Both builds use the same client and settings, so any difference comes from the broker.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use super::Walrus;
@@ -45,6 +46,10 @@ impl System for Baseline {
 
     fn version(&self, tools: &Tools) -> String {
         Walrus.version(&with_baseline_binary(tools))
+    }
+
+    fn server_files(&self, tools: &Tools) -> Option<PathBuf> {
+        tools.baseline_bin.clone()
     }
 
     fn check(&self, tools: &Tools) -> Result<(), DriverError> {

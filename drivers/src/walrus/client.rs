@@ -17,6 +17,15 @@ use crate::{Consumer, DriverError, Durability, Producer, Session, Setup};
 /// topic.
 const FETCH_WAIT: Duration = Duration::from_millis(20);
 
+/// The setting for the rotation of the topics. The variant `rotating` overrides it.
+pub(crate) const ROTATION: &str = "rotation";
+
+/// Returns the rotation that the setup asks for, or `None` for the broker's default.
+pub(crate) fn rotation(setup: &Setup) -> Result<Option<Rotation>, DriverError> {
+    let word = Settings::any(setup).word(ROTATION, "default", &["default", "load", "always", "never"])?;
+    Ok(word.parse().ok())
+}
+
 /// Returns true if a broker at `endpoint` responds.
 pub(crate) fn is_responding(endpoint: &str) -> bool {
     let config = ClientConfig { request_timeout: Duration::from_secs(1), ..ClientConfig::new(endpoint) };
@@ -38,7 +47,7 @@ pub(crate) struct ClientSession {
 
 impl ClientSession {
     pub(crate) fn open(setup: &Setup) -> Result<ClientSession, DriverError> {
-        let known: Vec<&str> = CLIENT_SETTINGS.into_iter().chain(["server"]).collect();
+        let known: Vec<&str> = CLIENT_SETTINGS.into_iter().chain(["server", ROTATION]).collect();
         let settings = Settings::new(setup, &known)?;
         let endpoint =
             setup.endpoint.as_ref().ok_or_else(|| DriverError::System("the setup names no running server".into()))?;
@@ -64,7 +73,7 @@ impl ClientSession {
             topics: setup.topics.clone(),
             topic_settings: TopicSettings {
                 partitions: setup.is_partitioned().then_some(setup.partitions),
-                rotation: has_word("rotating").then_some(Rotation::Always),
+                rotation: has_word("rotating").then_some(Rotation::Always).or(rotation(setup)?),
                 durability: Some(durability),
                 acks: has_word("all").then_some(AckPolicy::All),
                 replicas: (setup.all_nodes() > 1).then_some(setup.replicas),

@@ -1,4 +1,4 @@
-//! Several brokers on this machine that form one cluster.
+//! Several brokers that form one cluster.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use serde_json::Value;
 use walrus_client::{Client, ClientConfig, ClientError};
 
 use super::server;
-use crate::ports::free_ports;
+use crate::ports::two_for_each_node;
 use crate::process::ChildProcess;
 use crate::server_process::spawn;
-use crate::{Cluster, DriverError, Nodes, Server, Setup};
+use crate::{Cluster, DriverError, Nodes, Process, Server, Setup};
 
 /// Timeout for a node to see a healthy cluster.
 const HEALTHY_TIMEOUT: Duration = Duration::from_mins(1);
@@ -26,7 +26,7 @@ pub(super) struct WalrusCluster {
 impl WalrusCluster {
     /// Starts the first node, which bootstraps the cluster, and then the nodes that join it.
     pub(super) fn start(setup: &Setup) -> Result<WalrusCluster, DriverError> {
-        let ports = free_ports(2 * setup.all_nodes() as usize)?;
+        let ports = two_for_each_node(setup)?;
         let client_port = |node_id: u32| ports[2 * node_id as usize - 2];
         let peer_port = |node_id: u32| ports[2 * node_id as usize - 1];
 
@@ -131,8 +131,12 @@ impl Server for WalrusCluster {
         &self.endpoint
     }
 
-    fn pids(&self) -> Vec<u32> {
-        self.nodes.pids()
+    fn processes(&self) -> Vec<Process> {
+        self.nodes.processes()
+    }
+
+    fn signal(&mut self, signal: libc::c_int) -> Result<(), DriverError> {
+        self.nodes.signal_all(signal)
     }
 
     fn as_cluster(&mut self) -> Result<&mut dyn Cluster, DriverError> {

@@ -18,11 +18,11 @@ mod producer;
 mod routed;
 mod server;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 pub use baseline::{BASELINE, Baseline};
-pub(crate) use client::{ClientSession, is_responding};
+pub(crate) use client::{ClientSession, ROTATION, is_responding, rotation};
 #[cfg(feature = "kafka")]
 pub(crate) use server::{launch, start_alone};
 
@@ -53,6 +53,10 @@ impl System for Walrus {
         let output = tools.walrus_bin.as_ref().and_then(|binary| Command::new(binary).arg("--version").output().ok());
         let text = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
         text.filter(|text| !text.is_empty()).unwrap_or_else(|| "unknown".to_owned())
+    }
+
+    fn server_files(&self, tools: &Tools) -> Option<PathBuf> {
+        tools.walrus_bin.clone()
     }
 
     fn check(&self, tools: &Tools) -> Result<(), DriverError> {

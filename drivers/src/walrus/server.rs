@@ -48,15 +48,18 @@ pub(crate) fn launch(setup: &Setup, node_id: u32) -> Result<Launch, DriverError>
         .arg("--node-id")
         .arg(node_id.to_string())
         .arg("--data-dir")
-        .arg(host.disk.as_ref().unwrap_or(&dir).join("data"))
+        .arg(setup.storage_dir(node_id).join("data"))
         .env("RUST_LOG", "warn")
         .slow_fsync(setup.has_slow_fsync);
 
     if setup.variant.iter().any(|word| word == "pwrite") {
         launch = launch.arg("--disable-io-uring");
     }
+    if let Some(rack) = &host.rack {
+        launch = launch.arg(format!("--rack={rack}"));
+    }
     if !host.address.is_loopback() {
-        // Such an address is in a network namespace that only the harness reaches.
+        // Such an address is in a network namespace that only the harness reaches, or in the hosts' private network.
         let address = host.address;
         launch = launch.arg("--insecure").arg(format!("--client-host={address}")).arg(format!("--raft-host={address}"));
     }

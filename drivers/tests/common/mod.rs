@@ -12,15 +12,12 @@ pub const TOPICS: usize = 3;
 pub const PRODUCERS: u32 = 2;
 pub const RECORDS_PER_PRODUCER: u64 = 5_000;
 
-/// Returns the `walrus` binary in cargo's target directory, if it has been built.
-pub fn walrus_bin() -> Option<PathBuf> {
+/// Returns the `walrus` binary that `make test-benchmark` has built. How deep below it Cargo puts the test programs
+/// depends on its version.
+pub fn walrus_bin() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let binary = test.parent().unwrap().parent().unwrap().join("walrus");
-    if !binary.is_file() {
-        eprintln!("skipped: {} was not built", binary.display());
-        return None;
-    }
-    Some(binary)
+    let found = test.ancestors().map(|dir| dir.join("walrus")).find(|binary| binary.is_file());
+    found.expect("the broker has not been built; run `make test-benchmark`")
 }
 
 /// Returns a setup with a few topics, page-cache durability and default settings.

@@ -9,7 +9,6 @@
 //! `--migrate-security` also accepts plain HTTP, so that health checks and monitoring can be switched to HTTPS at any
 //! time during the migration.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -88,7 +87,7 @@ pub(super) async fn accept(
     https: Option<&Https>,
     login_runtime: &Handle,
     admin: Option<&Arc<Admin>>,
-) -> Infallible {
+) -> ! {
     let slots = LoginSlots::new(fd_limit::for_port_strangers(fd_limit::limit()).min(SLOTS));
     let seats = Arc::new(Budget::new(SEATS));
     let mut connections = JoinSet::new();
@@ -135,7 +134,7 @@ async fn supervise(
 /// Serves HTTP on one connection. Errors need no handling: either hyper has already responded to a bad request, or the
 /// client is gone.
 async fn serve(stream: Stream, client: &Client, admin: Option<&Arc<Admin>>) -> Option<()> {
-    let handler = service_fn(move |request| async move { Ok::<_, Infallible>(respond(request, client, admin).await) });
+    let handler = service_fn(move |request| async move { Ok::<_, !>(respond(request, client, admin).await) });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
     // Keep handling a request after the client has closed its side. Otherwise a client could skip the delay and the

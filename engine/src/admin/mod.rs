@@ -5,7 +5,7 @@
 //! | `/` | The console, whose files are below `/console/` and whose data is below `/api/` |
 //! | `/status.json` | The cluster's health, its nodes and its first partitions |
 //! | `/metrics` | Metrics in the Prometheus text format |
-//! | `/healthz` | 200 while the process is running |
+//! | `/healthz` | 200 while the process is running, unless its metadata log has failed |
 //! | `/readyz` | 200 if the node serves requests and its replicas have caught up, otherwise 503 and the reason |
 //!
 //! The port is read-only, and listens on loopback unless `--admin-host` is set. In secure mode it uses TLS, and all but
@@ -18,7 +18,6 @@ mod login;
 mod prometheus;
 mod routes;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -58,7 +57,7 @@ pub async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// Serves `/healthz` during start-up, which may take long, and returns 503 for all other paths.
-pub async fn serve_while_starting(listener: &TcpListener, https: Option<&Https>, login_runtime: &Handle) -> Infallible {
+pub async fn serve_while_starting(listener: &TcpListener, https: Option<&Https>, login_runtime: &Handle) -> ! {
     connection::accept(listener, https, login_runtime, None).await
 }
 
@@ -112,6 +111,9 @@ impl Admin {
         }
 
         let response = match request.uri().path() {
+            "/healthz" if self.broker.context.metadata.has_log_failed() => {
+                return text(StatusCode::SERVICE_UNAVAILABLE, "the metadata log cannot be written; check the disk\n");
+            }
             "/healthz" => return text(StatusCode::OK, "ok\n"),
             "/readyz" => return self.readiness().await,
             _ => {

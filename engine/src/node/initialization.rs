@@ -51,8 +51,11 @@ pub(super) async fn start(broker: &Arc<Broker>, local: SocketAddr) -> Result<(),
 /// Runs [`initialize`] and logs the result, unless the node is stopped first.
 async fn initialize_or_abort(broker: Arc<Broker>, local: SocketAddr) -> Result<(), NodeError> {
     let initialized = tokio::select! {
+        // Raft may stop because of an unsupported level, which is then the more useful error.
+        biased;
         initialized = initialize(&broker) => initialized,
         error = broker.context.metadata.unsupported_level() => return Err(error.into()),
+        error = broker.context.metadata.raft_stopped() => return Err(error.into()),
         () = broker.context.shutdown.stopped() => return Err(NodeError::Aborted),
     };
     match &initialized {

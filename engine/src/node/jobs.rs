@@ -9,11 +9,11 @@ use walrus_context::jobs::{Job, JobKind, OnDemand, Pace};
 use walrus_coordinators::groups::expiry::GroupCleanupJob;
 use walrus_coordinators::transactions::TransactionCleanupJob;
 use walrus_lifecycle::balancer::BalanceJob;
-use walrus_lifecycle::balancer::rotation::RotationJob;
 use walrus_lifecycle::decommission::DecommissionJob;
 use walrus_lifecycle::repair::mover::MoveJob;
 use walrus_lifecycle::repair::{RepairJob, Repairs};
 use walrus_lifecycle::retention::RetentionJob;
+use walrus_lifecycle::space_report::SpaceReportJob;
 use walrus_lifecycle::tiering::offload::{OffloadJob, SweepJob};
 use walrus_partitions::claim::ClaimReleaseJob;
 use walrus_partitions::compaction::CompactionJob;
@@ -55,7 +55,8 @@ fn create(kind: JobKind, broker: Arc<Broker>, repairs: Arc<Repairs>) -> Box<dyn 
         JobKind::Move => Box::new(MoveJob::new(log)),
         JobKind::Decommission => Box::new(DecommissionJob::new(repairs)),
         JobKind::Balance => Box::new(BalanceJob::new(log)),
-        JobKind::Rotation => Box::new(RotationJob::new(log)),
+        JobKind::Rotation => unreachable!("only 0.6.0 runs this job"),
+        JobKind::SpaceReport => Box::new(SpaceReportJob::new(log)),
         JobKind::CursorExpiry => Box::new(CursorExpiryJob::new(log)),
         JobKind::GroupCleanup => Box::new(GroupCleanupJob::new(Arc::clone(&broker.groups))),
         JobKind::TransactionCleanup => Box::new(TransactionCleanupJob::new(Arc::clone(&broker.transactions))),

@@ -1,11 +1,13 @@
 //! Lets the simulation inspect a node, to check invariants that clients cannot observe.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use walrus_broker::Broker;
 use walrus_broker::partition_state::under_replicated_segments;
 use walrus_broker::status::Status;
+use walrus_common::sim::uses::{self, Mechanism};
 use walrus_common::types::{HandoverCause, NodeId, PartitionId};
 use walrus_metadata::sim::replicas::ReplicaSetChange;
 use walrus_metadata::state::segment_spec::{record_bytes, segment_spec};
@@ -55,10 +57,15 @@ impl Probe {
         }
     }
 
-    /// Returns how many partitions this process has handed over because a node was under pressure.
-    pub fn moves_for_pressure(&self) -> u64 {
-        let handovers = self.0.upgrade().map(|broker| broker.log.balance().progress().handovers).unwrap_or_default();
-        handovers.get(&HandoverCause::Pressure).copied().unwrap_or(0)
+    /// Adds this process's metrics to the [`uses`] of the run. Call it once, when the process or the run ends.
+    pub fn count_uses(&self) {
+        let Some(broker) = self.0.upgrade() else { return };
+        let handovers = broker.log.balance().progress().handovers;
+        uses::add(Mechanism::MoveForPressure, handovers.get(&HandoverCause::Pressure).copied().unwrap_or(0));
+        uses::add(Mechanism::FileReuse, broker.log.store().reused_files());
+        uses::add(Mechanism::Referral, broker.counters.referrals.load(Ordering::Relaxed));
+        uses::add(Mechanism::ForwardedProduce, broker.counters.forwarded_produce_bytes.load(Ordering::Relaxed));
+        uses::add(Mechanism::ForwardedFetch, broker.counters.forwarded_fetch_bytes.load(Ordering::Relaxed));
     }
 
     /// Returns how often compaction has replaced segments, in all partitions.

@@ -5,7 +5,6 @@
 //! until the operator starts the others, and time out. The status text and `/readyz` tell whether the node serves.
 //! Only a node that lacks one of its `--topic` topics waits for the others.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use sd_notify::NotifyState;
@@ -26,9 +25,9 @@ pub(super) fn stopping() {
 }
 
 /// Reports a started node as ready, and keeps its status text current.
-pub(super) async fn report(broker: &Broker) -> Infallible {
+pub(super) async fn report(broker: &Broker) -> ! {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let mut reported = String::new();
     loop {

@@ -46,7 +46,7 @@ pub(super) fn run(out: &mut impl Write, path: &Path, records: bool, json: bool) 
 
 /// Returns the metadata, or an empty state if it is damaged. Only names and offsets depend on it.
 fn read_state(dir: &Path) -> State {
-    StoppedMetadata::read(&dir.join("metadata")).ok().flatten().map(|metadata| metadata.state).unwrap_or_default()
+    StoppedMetadata::read(&dir.join("metadata")).ok().flatten().map_or_default(|metadata| metadata.state)
 }
 
 /// Returns the data directory that contains a segment file, unless the file was copied out of it.
@@ -61,7 +61,7 @@ fn directory_of(file: &Path) -> Option<PathBuf> {
 fn dump_file(printer: &mut Printer<impl Write>, path: &Path, with_records: bool) -> Result<Outcome, ToolError> {
     let dir = directory_of(path);
     let store = dir.as_deref().map(|dir| open_store(dir, false)).transpose()?;
-    let state = dir.as_deref().map(read_state).unwrap_or_default();
+    let state = dir.as_deref().map_or_default(read_state);
     let file = store.as_ref().map_or_else(|| SegmentFile::open(path), |store| store.open_segment(path));
     let file = file.map_err(|error| cannot_read(path, &error))?;
 

@@ -72,7 +72,7 @@ fn shutdown_delivers_all_pending_replies() {
     let reading = std::thread::spawn(move || {
         let mut replies = Vec::new();
         let ended = client.stream.read_to_end(&mut replies);
-        let answered = replies.chunks_exact(6).filter(|reply| *reply == b"\x02\0\0\0OK").count();
+        let answered = replies.as_chunks::<6>().0.iter().filter(|reply| *reply == b"\x02\0\0\0OK").count();
         (ended.map(|_| ()).map_err(|error| error.kind()), answered, replies.len())
     });
     let burst: Vec<u8> = (0..1000).flat_map(|_| frame(b"PUT t x")).collect();

@@ -80,7 +80,7 @@ impl TestBroker {
     }
 
     pub fn peer_address(&self) -> String {
-        self.node.as_ref().map(|node| node.peer_address().to_owned()).unwrap_or_default()
+        self.node.as_ref().map_or_default(|node| node.peer_address().to_owned())
     }
 
     pub fn stop(&mut self) {

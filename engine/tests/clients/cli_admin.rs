@@ -348,7 +348,7 @@ fn existing_records_survive_their_first_node_after_the_replication_factor_is_rai
     let alter = |replicas: usize| {
         // A loaded machine can make a node look unreachable for a moment.
         eventually("the factor is changed", || cli.run(&format!("topic alter t --replicas {replicas}")).code == 0);
-        assert_eq!(cli.json("topic describe t")["replicas"], replicas);
+        eventually("no surplus replica is left", || cli.json("topic describe t")["replicas"] == replicas);
     };
     cli.fails("topic alter t --replicas 3 -c cleanup.policy=never", 1, "cleanup.policy");
     assert_eq!(cli.json("topic describe t")["replicas"], 1);

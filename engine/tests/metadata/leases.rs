@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use walrus_common::causes::RecoveryCause;
 use walrus_common::types::{Epoch, NodeId, SegmentUid};
 use walrus_metadata::state::{Command, Outcome, Phase, SegmentAt, SegmentInfo, State};
 use walrus_raft::{Metadata, Timeouts};
@@ -109,7 +110,10 @@ fn a_failed_recoverer_is_replaced() {
         let topic = format!("t{n}");
         let Outcome::Created(partition_id) = propose(&node, &create(&topic)) else { panic!("the name is new") };
         let at = SegmentAt { uid: SegmentUid { partition_id, number: 1 }, epoch: Epoch(1) };
-        propose(&node, &Command::BeginSeal { segments: vec![at], recoverers: Vec::new() });
+        propose(
+            &node,
+            &Command::BeginSeal { segments: vec![at], recoverers: Vec::new(), cause: RecoveryCause::Unknown },
+        );
         if matches!(last(&node, &topic).phase, Phase::Sealing { recoverer, .. } if recoverer == lost) {
             found = Some(topic);
             break;

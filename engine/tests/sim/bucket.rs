@@ -24,6 +24,9 @@ pub const DELETE_DELAY: Duration = Duration::from_secs(1);
 
 /// Of this many calls of [`SimBucket::lose_sometimes`], three lose an object.
 const LOSS_ODDS: u64 = 100;
+/// How long after the faults a command that was proposed during them may be committed. Nodes may first have to restart
+/// and elect a Raft leader, on a slow clock.
+const LATE_COMMIT_MAX: Duration = Duration::from_secs(5);
 
 /// What happens to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,8 +63,16 @@ struct State {
     damaged: BTreeSet<String>,
     /// The objects that are missing until the faults end.
     withheld: BTreeMap<String, Bytes>,
-    /// The objects that were withheld, and are back.
-    returned: BTreeSet<String>,
+    /// The objects that a node has asked for while they were withheld.
+    missed: BTreeSet<String>,
+    /// When the withheld objects came back.
+    returned_at: Duration,
+}
+
+/// Returns true if the keys differ at most in the attempt, which lies between the folder and the segment's number.
+fn is_same_segment(one: &str, other: &str) -> bool {
+    let parts = |key: &str| Some((key.rsplit_once('/')?.0.to_owned(), key.rsplit_once('-')?.1.to_owned()));
+    parts(one) == parts(other)
 }
 
 /// The store that all nodes share.
@@ -84,7 +95,8 @@ impl SimBucket {
             late: Vec::new(),
             damaged: BTreeSet::new(),
             withheld: BTreeMap::new(),
-            returned: BTreeSet::new(),
+            missed: BTreeSet::new(),
+            returned_at: Duration::ZERO,
         };
         Arc::new(SimBucket {
             memory: MemoryObjects::default(),
@@ -104,9 +116,8 @@ impl SimBucket {
         let mut state = self.state.lock();
         state.has_faults = has_faults;
         state.next_outage = sim::elapsed() + state.rng.ms(0, 4000);
-        let State { withheld, returned, .. } = &mut *state;
-        returned.extend(withheld.keys().cloned());
-        self.memory.contents().append(withheld);
+        state.returned_at = sim::elapsed();
+        self.memory.contents().append(&mut state.withheld);
     }
 
     /// Sometimes loses a manifest for good, or one of its `segments` until the faults end. If that one is evicted, no
@@ -118,6 +129,11 @@ impl SimBucket {
             return;
         }
         let chosen = segments.get(state.rng.below(segments.len().max(1) as u64) as usize).filter(|_| draw == 0);
+        // If the manifest were lost as well, the rebuilt one would name the damaged upload. The intact one is then kept, but
+        // only `cluster repair` puts it back, and no operator runs that here.
+        if chosen.is_some_and(|key| state.damaged.iter().any(|damaged| is_same_segment(damaged, key))) {
+            return;
+        }
         let key = chosen.map_or(manifest, String::as_str);
         let Some(bytes) = self.memory.contents().remove(key) else { return };
         trace::note("bucket", format!("{key} is lost"));
@@ -142,8 +158,10 @@ impl SimBucket {
         self.state.lock().withheld.contains_key(key)
     }
 
-    pub fn has_returned(&self, key: &str) -> bool {
-        self.state.lock().returned.contains(key)
+    /// Returns true if a gap that is committed now may have been decided before this object came back.
+    pub fn was_just_missing(&self, key: &str) -> bool {
+        let state = self.state.lock();
+        state.missed.contains(key) && sim::elapsed() <= state.returned_at + LATE_COMMIT_MAX
     }
 
     /// Returns true if the store has not kept what was written under this key.
@@ -188,6 +206,13 @@ impl SimBucket {
             (None, 3..6) => (Fate::Served, rng.ms(50, 600)),
             (None, _) => (Fate::Served, usual),
         }
+    }
+
+    fn load(&self, key: &str, range: Option<Range<u64>>) -> Response<Bytes> {
+        if self.is_withheld(key) {
+            self.state.lock().missed.insert(key.to_owned());
+        }
+        self.memory.get(key, range)
     }
 
     /// Stores an object, and sometimes damages it. That precedes any read-back, so the node must notice it in time.
@@ -271,7 +296,7 @@ impl Objects for Connection {
     }
 
     fn get(&self, key: &str, range: Option<Range<u64>>) -> Response<Bytes> {
-        self.request(key, Err(BucketError::NotFound(key.to_owned())), move |bucket, key| bucket.memory.get(key, range))
+        self.request(key, Err(BucketError::NotFound(key.to_owned())), move |bucket, key| bucket.load(key, range))
     }
 
     fn list(&self, folder: &str) -> Response<Vec<String>> {

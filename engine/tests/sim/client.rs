@@ -50,7 +50,13 @@ impl Client {
 
     /// Sends one Kafka request and decodes its response.
     pub async fn request<R: protocol::Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
-        let mut body = self.call_kafka(&frame(request, version, 1)).await?;
+        self.send(&frame(request, version, 1)).await?;
+        self.response::<R>(version).await
+    }
+
+    /// Decodes the next response, which belongs to a request of type `R`.
+    pub async fn response<R: protocol::Request>(&mut self, version: i16) -> io::Result<R::Response> {
+        let mut body = timeout(REPLY_TIMEOUT, self.read_frame(u32::from_be_bytes)).await??;
         ResponseHeader::decode(&mut body, R::Response::header_version(version)).expect("a response header");
         Ok(R::Response::decode(&mut body, version).expect("a response of this version"))
     }

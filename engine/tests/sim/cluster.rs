@@ -56,6 +56,7 @@ pub struct Host {
     pub id: NodeId,
     features: Features,
     has_blackouts: bool,
+    has_group_extensions: bool,
     root: PathBuf,
     /// Number of crashes so far. Each crash moves the data to a new directory.
     crashes: Cell<u64>,
@@ -80,6 +81,7 @@ impl Host {
             id: NodeId(id),
             features: plan.features,
             has_blackouts: plan.limits.blackouts,
+            has_group_extensions: plan.has_group_extensions,
             root,
             crashes: Cell::new(0),
             disks: RefCell::new(vec![Arc::new(SimDisk::new(id))]),
@@ -172,6 +174,7 @@ impl Host {
             groups: walrus_config::GroupConfig {
                 min_session_timeout_ms: SESSION_TIMEOUT_MS,
                 consumer_session_timeout_ms: SESSION_TIMEOUT_MS,
+                has_extensions: self.has_group_extensions,
                 ..Default::default()
             },
             flush_interval_ms: FLUSH_INTERVAL_MS,
@@ -249,7 +252,9 @@ impl Host {
         self.up.set(false);
         self.failed_to_start.set(false);
         self.failed.set(false);
-        self.probe.replace(None);
+        if let Some(probe) = self.probe.take() {
+            probe.count_uses();
+        }
         let old = self.dir();
         self.crashes.set(self.crashes.get() + 1);
         if loss == Loss::Disk {

@@ -64,4 +64,8 @@ impl Environment for Simulated {
     fn is_stopped(&self) -> bool {
         self.shared.stop.get()
     }
+
+    fn has_group_extensions(&self) -> bool {
+        self.shared.has_group_extensions
+    }
 }

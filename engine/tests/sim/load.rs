@@ -22,7 +22,7 @@ use crate::groups::Group;
 use crate::latecomers::Latecomers;
 use crate::mirror::{self, Mirror};
 use crate::plan::Plan;
-use crate::produce::{append, produce_idempotently, put};
+use crate::produce::{append, produce_idempotently, produce_plainly, put};
 use crate::transactions::{self, Clients, Queue};
 
 const PRODUCERS: u32 = 3;
@@ -71,6 +71,7 @@ impl Topic {
 pub struct Shared {
     pub features: Features,
     has_mirror: bool,
+    pub has_group_extensions: bool,
     pub topics: Vec<Topic>,
     /// Number of nodes that have ever been started. Their ids count from 1.
     pub nodes: Cell<u64>,
@@ -96,6 +97,7 @@ impl Shared {
         Shared {
             features: plan.features,
             has_mirror: plan.has_mirror,
+            has_group_extensions: plan.has_group_extensions,
             topics,
             nodes: Cell::new(nodes),
             avoided: RefCell::default(),
@@ -242,6 +244,7 @@ fn start_record_clients(shared: &Rc<Shared>) {
     }
     work(shared, append(Rc::clone(shared), PRODUCERS + 1));
     work(shared, produce_idempotently(Rc::clone(shared), IDEMPOTENT_PRODUCER));
+    work(shared, produce_plainly(Rc::clone(shared), IDEMPOTENT_PRODUCER + 1));
     match (shared.features.has(Feature::Settings), shared.features.has(Feature::Tiering)) {
         (true, false) => work(shared, configure::change_constantly(Rc::clone(shared))),
         (true, true) => work(shared, configure::change_occasionally(Rc::clone(shared))),

@@ -5,10 +5,10 @@
 //! Each seed runs in its own process, so that no state leaks between runs.
 //!
 //! ```text
-//! sim                         42 seeds, a determinism check, and three injected bugs that are quick to find
+//! sim                         46 seeds, a determinism check, and three injected bugs that are quick to find
 //! sim --bugs                  check that every injected bug is found
 //! sim --seeds 1000            run 1000 seeds (--first 7 starts at seed 7)
-//! sim --liveness --seeds 45   run the seeds with a faulty minority or a slow majority; they begin at 1000000
+//! sim --liveness --seeds 48   run the seeds with a faulty minority, a slow majority or full links, from 1000000 on
 //! sim --seed 42 [--trace]     run one seed in this process (--trace prints every event)
 //! sim --bug NAME --seeds 20   enable an injected bug and run the seeds that suit it until it is found
 //! sim --steps DIR --seeds 20  write the traces that `make sim MODE=traces` validates against the specification
@@ -34,6 +34,7 @@ mod produce;
 mod run;
 mod seeds;
 mod transactions;
+mod uses;
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -41,6 +41,8 @@ pub struct Liveness {
     pub faults: Vec<(Role, Kind)>,
     /// Instead of those faults, the disks of a majority or of all nodes take up to this many milliseconds per fsync.
     pub slow_fsync_ms: Option<u64>,
+    /// Instead of those faults, all links are too slow for the load.
+    pub has_full_links: bool,
     /// They begin at the moment at which random faults of all nodes end.
     pub follows_faults: bool,
     /// For the details of the faults.
@@ -73,6 +75,7 @@ pub struct Plan {
     pub features: Features,
     /// One more topic is a mirror. The specifications do not describe holes, so their runs have none.
     pub has_mirror: bool,
+    pub has_group_extensions: bool,
     /// The number of nodes that run before the first fault.
     pub first_nodes: u64,
     /// The durability and the records per segment of each topic.
@@ -106,6 +109,10 @@ impl Plan {
         self.first_nodes == LARGE_NODES
     }
 
+    pub fn has_topic(&self, wanted: Durability) -> bool {
+        self.topics.iter().any(|(durability, _)| *durability == wanted)
+    }
+
     /// Returns true if the specifications and their bounds describe the run.
     pub fn is_specified(&self) -> bool {
         self.features.is_specified() && !self.is_large() && self.liveness.is_none()
@@ -121,6 +128,7 @@ impl Plan {
         let faults = self.liveness.iter().map(|liveness| {
             let after = if liveness.follows_faults { " after random faults" } else { "" };
             let slow = liveness.slow_fsync_ms.map(|ms| format!("fsyncs of {ms} ms"));
+            let slow = slow.or(liveness.has_full_links.then(|| "full links".to_owned()));
             format!(", {} nodes, {}{after}", self.first_nodes, slow.unwrap_or_else(|| format!("{:?}", liveness.faults)))
         });
         format!("{:?}{}", self.features, faults.collect::<String>())
@@ -134,16 +142,18 @@ impl Plan {
         }
     }
 
-    /// Each 45 consecutive seeds give every kind of fault, and every range of slow fsyncs, to three, five and seven nodes.
+    /// Each 48 consecutive seeds give every kind of fault, every range of slow fsyncs, and full links, to three, five and
+    /// seven nodes.
     fn draw_liveness(number: u64, features: Features, rng: &mut Rng) -> Self {
         // These come with faults of their own, after which the other nodes would not be a majority that can serve.
         let features = features.without([Feature::Repair, Feature::Decommission, Feature::Tiering]);
-        let cases = KINDS.len() + SLOW_FSYNC_MS.len();
+        let cases = KINDS.len() + SLOW_FSYNC_MS.len() + 1;
         let case = number as usize % cases;
+        let has_full_links = case == cases - 1;
         let first_nodes = [FOUNDERS, 5, LARGE_NODES][number as usize / cases % 3];
         let roles = [Role::RaftLeader, Role::PartitionLeader, Role::RaftLeader, Role::Voter, Role::Learner];
         let mut faults = Vec::from_iter(KINDS.get(case).map(|kind| (roles[rng.below(5) as usize], *kind)));
-        let slow_range = case.checked_sub(KINDS.len()).map(|index| SLOW_FSYNC_MS[index]);
+        let slow_range = case.checked_sub(KINDS.len()).and_then(|index| SLOW_FSYNC_MS.get(index).copied());
         let slow_fsync_ms = slow_range.map(|(from, to)| from + rng.below(to - from));
         if !faults.is_empty() && first_nodes > FOUNDERS && rng.below(2) == 0 {
             faults.push((roles[rng.below(5) as usize], KINDS[rng.below(KINDS.len() as u64) as usize]));
@@ -163,7 +173,8 @@ impl Plan {
             liveness: Some(Liveness {
                 faults,
                 slow_fsync_ms,
-                follows_faults: rng.below(3) == 0,
+                has_full_links,
+                follows_faults: rng.below(3) == 0 && !has_full_links,
                 seed: rng.below(u64::MAX),
             }),
             ..Plan::draw_with(number, features, rng)
@@ -219,6 +230,8 @@ impl Plan {
         Plan {
             features,
             has_mirror: seed % 4 == 2 && !features.is_specified(),
+            // A separate generator leaves the seed's other draws as they are.
+            has_group_extensions: Rng::new(seed.rotate_left(32)).below(2) == 0,
             first_nodes,
             topics,
             segment_bytes,
@@ -241,6 +254,9 @@ impl Plan {
         if let Some(liveness) = &self.liveness {
             if bug == Bug::SlowMajorityGivesUp {
                 return liveness.slow_fsync_ms >= Some(1500);
+            }
+            if bug == Bug::FullLinkTakenForFailure {
+                return liveness.has_full_links;
             }
             let is_half_broken =
                 |kind: &Kind| matches!(kind, Kind::Inbound(_) | Kind::Outbound(_) | Kind::SmallPackets);
@@ -292,7 +308,8 @@ impl Plan {
             Bug::CompactsUnsynced | Bug::LookupCrossesGap | Bug::LossIgnoresBucket => self.limits.blackouts,
             // Only with two replicas does one response tell where the segment ends.
             Bug::CopiedBeforeAllReplied => self.away.is_some() && !self.limits.three_nodes,
-            Bug::CrashForgotten => self.topics.iter().any(|(durability, _)| *durability == Durability::PageCache),
+            Bug::CopiesSharePosition | Bug::CrashForgotten => self.has_topic(Durability::PageCache),
+            Bug::JournalNotReplayed => self.limits.power && self.has_topic(Durability::Synced),
             Bug::HighWatermarkByLeaseOnly
             | Bug::LeaseFromReply
             | Bug::LeasesForgotten

@@ -1,12 +1,16 @@
-//! Text protocol producers that record each write and its outcome in the history.
+//! Producers that record each write and its outcome in the history.
 
 use std::io;
 use std::rc::Rc;
 
+use kafka_protocol::messages::ProduceRequest;
+use kafka_protocol::records::Compression;
 use walrus_client::protocol::records::put_record;
 use walrus_client::protocol::reply::Appended;
 use walrus_client::protocol::{Records, Reply, Request};
 use walrus_common::sim::{random, trace};
+use walrus_common::types::split_partition;
+use walrus_testkit::frames::{batch, frame, produce_to};
 use walrus_testkit::history::{Id, Outcome, Sent, encode, outcome_of};
 use walrus_testkit::idempotent::{self, OUT_OF_ORDER};
 
@@ -153,8 +157,68 @@ pub async fn produce_idempotently(shared: Rc<Shared>, id: u32) {
     let mut producer = idempotent::Producer::new(Simulated::new(&shared), id, &[OUT_OF_ORDER]);
     while !shared.stop.get() {
         let topic = &shared.topics[shared.any_busy_topic()];
-        let Some(offset) = producer.write(&topic.name, BATCH_RECORDS, &topic.history).await else { return };
+        let written = if random::next().is_multiple_of(4) {
+            producer.write_and_change_route(&topic.name, BATCH_RECORDS, &topic.history).await
+        } else {
+            producer.write(&topic.name, BATCH_RECORDS, &topic.history).await
+        };
+        let Some(offset) = written else { return };
         trace::event("idempotent", &[offset], topic.name.as_bytes());
         pause(10, 80).await;
     }
+}
+
+/// Runs a Kafka producer without a producer id, which pipelines its requests and never repeats one. It stays with a node
+/// until a request fails, so most of its batches take an old route.
+pub async fn produce_plainly(shared: Rc<Shared>, producer: u32) {
+    let mut next = Id { producer, sequence: 0 };
+    let mut connection = 0;
+    while !shared.stop.get() {
+        connection += 1;
+        if let Ok(mut client) = Client::connect(shared.any_node()).await {
+            while !shared.stop.get() && produce_burst(&shared, &mut client, &mut next, connection).await.is_ok() {
+                pause(10, 80).await;
+            }
+        }
+        pause(10, 50).await;
+    }
+}
+
+/// Sends a few requests of one record at once. Fails unless all are acknowledged.
+async fn produce_burst(shared: &Shared, client: &mut Client, next: &mut Id, connection: u32) -> io::Result<()> {
+    const VERSION: i16 = 7;
+    let mut frames = Vec::new();
+    let mut sent = Vec::new();
+    for _ in 0..=random::next() % 3 {
+        let topic = &shared.topics[shared.any_busy_topic()];
+        let (name, index) = split_partition(&topic.name);
+        let request = produce_to(name, index as i32, batch(&[encode(*next)], Compression::None), -1);
+        frames.extend(frame(&request, VERSION, 1));
+
+        let mut history = topic.history.borrow_mut();
+        sent.push((topic, history.sent.len()));
+        history.sent.push(Sent {
+            id: *next,
+            connection,
+            sent_at: now(),
+            completed_at: now(),
+            outcome: Outcome::Unknown,
+        });
+        next.sequence += 1;
+    }
+    client.send(&frames).await?;
+
+    let mut result = Ok(());
+    for (topic, index) in sent {
+        let response = client.response::<ProduceRequest>(VERSION).await?;
+        let answer = &response.responses[0].partition_responses[0];
+        if answer.error_code != 0 {
+            result = Err(io::ErrorKind::Other.into());
+            continue;
+        }
+        let sent = &mut topic.history.borrow_mut().sent[index];
+        sent.completed_at = now();
+        sent.outcome = Outcome::Acked(Some(answer.base_offset as u64));
+    }
+    result
 }

@@ -10,12 +10,12 @@ use walrus_common::injected_bugs::{self, Bug};
 
 use crate::features::Feature;
 use crate::plan::{FIRST_LIVENESS_SEED, Plan};
-use crate::run::{MOVES_FOR_PRESSURE, has_false_pressures};
+use crate::uses::Uses;
 
 /// Number of seeds in a plain `cargo test`.
 const TEST_SEEDS: u64 = 30;
 /// The same for the liveness mode: each kind of fault once, with three nodes.
-const LIVENESS_TEST_SEEDS: u64 = 15;
+const LIVENESS_TEST_SEEDS: u64 = 16;
 /// Every injected bug must be found within this many seeds that suit it. Most are found within the first twenty.
 const BUG_SEEDS: u64 = 1000;
 /// A search for an injected bug reports its progress after this many seeds.
@@ -66,15 +66,18 @@ fn in_parallel(seeds: &[u64], bug: Option<&str>, steps: Option<&Path>, each: imp
     });
 }
 
-/// Runs `count` seeds and returns false if any fails. `steps` is the directory for protocol traces, which exist only
-/// for the seeds that the specifications describe.
+/// Runs `count` seeds and returns false if any fails, or if they leave a mechanism unused. `steps` is the directory for
+/// protocol traces, which exist only for the seeds that the specifications describe.
 pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
     let is_wanted = |seed: &u64| steps.is_none() || Plan::of_seed(*seed).is_specified();
     let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
     let began = Instant::now();
     let failed = Mutex::new(Vec::new());
+    let uses = Mutex::new(Uses::default());
     in_parallel(&seeds, None, steps, |seed, output| {
-        if !output.status.success() {
+        if output.status.success() {
+            uses.lock().add_reported(&text(&output));
+        } else {
             println!("seed {seed}:\n{}", text(&output));
             failed.lock().push(seed);
         }
@@ -85,16 +88,22 @@ pub fn run_all(first: u64, count: u64, steps: Option<&Path>) -> bool {
     println!("simulation: {count} seeds in {seconds:.1} s, {:.0} per minute", count as f64 / seconds * 60.0);
     if !failed.is_empty() {
         println!("simulation: {} of them FAILED: {failed:?}", failed.len());
+        return false;
     }
-    failed.is_empty()
+
+    let uses = uses.into_inner();
+    println!("simulation: {uses}");
+    uses.check(&seeds)
 }
 
 /// Runs up to `count` of the seeds that suit an injected bug, until one detects it. Returns false if none does, or if
 /// one also fails without the bug.
 pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
     let (_, injected) = injected_bugs::ALL.iter().find(|(name, _)| *name == bug).expect("the name was checked");
-    let needs_permanent_fault =
-        matches!(injected, Bug::ExcludedLeaderFollowed | Bug::ExcludedNodeLeased | Bug::SlowMajorityGivesUp);
+    let needs_permanent_fault = matches!(
+        injected,
+        Bug::ExcludedLeaderFollowed | Bug::ExcludedNodeLeased | Bug::FullLinkTakenForFailure | Bug::SlowMajorityGivesUp
+    );
     let first = if needs_permanent_fault { first.max(FIRST_LIVENESS_SEED) } else { first };
     let seeds: Vec<u64> =
         (first..=u64::MAX).filter(|seed| Plan::of_seed(*seed).suits(*injected)).take(count as usize).collect();
@@ -143,16 +152,6 @@ fn is_deterministic(seed: u64) -> bool {
     same
 }
 
-/// Returns true if wrong reports make partitions move. Otherwise their seeds would test nothing of their own.
-fn false_pressures_move_partitions() -> bool {
-    let mut seeds = (0..TEST_SEEDS).filter(|seed| has_false_pressures(*seed));
-    let has_moved = seeds.any(|seed| text(&run(seed, None, None)).contains(MOVES_FOR_PRESSURE));
-    if !has_moved {
-        println!("no seed with wrong pressures has moved a partition");
-    }
-    has_moved
-}
-
 /// Runs the checks of a plain `cargo test`.
 pub fn test() -> bool {
     let first_with = |features: &[Feature]| {
@@ -169,7 +168,7 @@ pub fn test() -> bool {
     let deterministic = seeds.into_iter().all(is_deterministic);
     let succeeded = run_all(0, TEST_SEEDS, None) && run_all(FIRST_LIVENESS_SEED, LIVENESS_TEST_SEEDS, None);
     let found = QUICK_BUGS.iter().all(|name| find_bug(name, 0, BUG_SEEDS));
-    deterministic && succeeded && found && false_pressures_move_partitions()
+    deterministic && succeeded && found
 }
 
 /// Searches for every injected bug. Returns false if any search fails.

@@ -14,6 +14,9 @@ pub(super) type Drawn<T = ()> = Result<T, DrawingAreaErrorKind<std::io::Error>>;
 
 /// `plotters` divides a font's size by this to get the size in SVG.
 const FONT_UNITS_PER_PIXEL: f64 = 1.24;
+/// What SVG assumes without being told.
+const DEFAULT_ATTRIBUTES: [&str; 4] =
+    [r#" opacity="1""#, r#" stroke="none""#, r#" stroke-width="1""#, r#" text-anchor="start""#];
 
 /// Returns an `svg` element of this size with whatever `draw` puts on it.
 pub(super) fn render(size: (u32, u32), draw: impl FnOnce(&Area<'_>) -> Drawn) -> String {
@@ -22,7 +25,33 @@ pub(super) fn render(size: (u32, u32), draw: impl FnOnce(&Area<'_>) -> Drawn) ->
         let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
         draw(&area).and_then(|()| area.present()).expect("drawing into a string needs no file and no font");
     }
-    svg
+    shorten(&svg)
+}
+
+/// Returns the same image in about half the bytes. `plotters` writes one element per line, with every attribute, and a
+/// `polyline` for each dash. Here, consecutive lines of one style become one `path`.
+fn shorten(svg: &str) -> String {
+    const END: &str = "\"/>\n";
+    let svg = DEFAULT_ATTRIBUTES.iter().fold(svg.to_owned(), |svg, attribute| svg.replace(attribute, ""));
+
+    let mut short = String::new();
+    let mut previous_style = None;
+    for element in svg.split_inclusive('\n') {
+        let line = element.strip_prefix("<polyline").and_then(|rest| rest.strip_suffix(END)?.split_once(" points=\""));
+        match line {
+            Some((style, points)) => {
+                if previous_style == Some(style) {
+                    short.truncate(short.len() - END.len());
+                } else {
+                    short.extend(["<path", style, " d=\""]);
+                }
+                short.extend(["M", points.trim_end(), END]);
+            }
+            None => short.push_str(element),
+        }
+        previous_style = line.map(|(style, _)| style);
+    }
+    short
 }
 
 /// Splits the top `height` pixels off `rest`.
@@ -59,4 +88,27 @@ pub(super) fn bold(pixels: u32, tone: Tone) -> TextStyle<'static> {
 /// Writes text that ends at the right edge of `area`.
 pub(super) fn write_at_right(area: &Area<'_>, y: i32, words: &str, style: &TextStyle<'_>) -> Drawn {
     area.draw_text(words, &style.pos(Pos::new(HPos::Right, VPos::Center)), (area.dim_in_pixel().0 as i32, y))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_consecutive_lines_of_one_style_become_one_path() {
+        let svg = render((9, 9), |area| {
+            for (y, colour) in [(1, RED), (2, RED), (3, BLUE), (4, RED)] {
+                area.draw(&PathElement::new([(0, y), (8, y)], colour))?;
+            }
+            Ok(())
+        });
+
+        let paths: Vec<&str> = svg.lines().filter(|line| line.starts_with("<path")).collect();
+        let expected = [
+            r##"<path fill="none" stroke="#FF0000" d="M0,1 8,1M0,2 8,2"/>"##,
+            r##"<path fill="none" stroke="#0000FF" d="M0,3 8,3"/>"##,
+            r##"<path fill="none" stroke="#FF0000" d="M0,4 8,4"/>"##,
+        ];
+        assert_eq!(paths, expected, "{svg}");
+    }
 }

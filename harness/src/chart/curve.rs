@@ -60,9 +60,8 @@ where
     let ends = plot.ticks[0].0 / PADDING..plot.ticks[plot.ticks.len() - 1].0 * PADDING;
     let labelled = labelled(&plot.ticks, area.dim_in_pixel().0 - LABELS - OVERHANG);
     let positions = ends.clone().log_scale().with_key_points(labelled.iter().map(|tick| tick.0).collect());
-    let label = |x: &f64| {
-        labelled.iter().find(|tick| tick.0.total_cmp(x).is_eq()).map(|tick| tick.1.clone()).unwrap_or_default()
-    };
+    let label =
+        |x: &f64| labelled.iter().find(|tick| tick.0.total_cmp(x).is_eq()).map_or_default(|tick| tick.1.clone());
 
     let mut rest = area.clone();
     let mut chart = ChartBuilder::on(&take(&mut rest, CHART + AXIS))

@@ -11,7 +11,6 @@
 mod bars;
 mod canvas;
 pub mod curve;
-pub mod growth;
 pub mod overview;
 mod palette;
 mod plots;
@@ -146,8 +145,7 @@ pub fn write<'f>(
     let dir = dir.join(CHART_DIR);
     fs::create_dir_all(&dir).map_err(ReportError::io(&dir))?;
     for path in fs::read_dir(&dir).map_err(ReportError::io(&dir))?.flatten().map(|entry| entry.path()) {
-        // A build that cannot draw the PNG keeps it, because it is part of a published run.
-        if path.extension().is_some_and(|ending| ending == "svg" || cfg!(feature = "png") && ending == "png") {
+        if path.extension().is_some_and(|ending| ending == "svg" || ending == "png") {
             fs::remove_file(&path).map_err(ReportError::io(&path))?;
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!                  Walrus    Kafka     ← Kafka is better | Walrus is better →
-//! Burst writes     1.4 M/s   870 k/s                     |   ─●─                1.63× better
+//! Burst writes     1.4 M/s   870 k/s                     |   ─●─                1.63, better
 //! ```
 //!
 //! Right of the middle always favours the first system, whether its measure is better high or low. In a narrow image,
@@ -49,14 +49,14 @@ pub struct Row {
     /// May be empty.
     pub note: String,
     pub values: [String; 2],
-    /// `None` if a system failed.
+    /// `None` if the values cannot be compared.
     pub ratio: Option<Ratio>,
 }
 
 impl Overview {
     /// Explains the marks.
-    pub const LEGEND: &str = "Line: 95% interval. Hollow dot: fewer than six runs, so no verdict. Arrow: beyond the \
-        axis. Rates such as k/s count records.";
+    pub const LEGEND: &str = "Ratio: the first value ÷ the second. Line: 95% interval. Hollow dot: fewer than six \
+        runs, so no verdict. Arrow: beyond the axis. Rates such as k/s count records.";
 
     pub fn rows(&self) -> impl Iterator<Item = &Row> {
         self.groups.iter().flat_map(|(_, rows)| rows)
@@ -87,7 +87,7 @@ impl<'o> Layout<'o> {
             let axis_x = OVERHANG..width - OVERHANG;
             return Self { overview, is_stacked, label_width: width, values_x: 0, axis_x, factors };
         }
-        let label_width = width * 3 / 10;
+        let label_width = width / 3;
         let values_x = label_width + SPACE;
         let axis_x = values_x + 2 * VALUE + OVERHANG..width - ANSWER - OVERHANG;
         Self { overview, is_stacked, label_width, values_x, axis_x, factors }
@@ -105,6 +105,7 @@ impl<'o> Layout<'o> {
         self.axis(&axis)?;
         let names = if self.is_stacked { take(&mut rest, AXIS) } else { axis };
         self.values(&names, AXIS as i32 / 2, &self.overview.systems.clone().map(|(name, _)| name), bold)?;
+        write_at_right(&names, AXIS as i32 / 2, "Ratio", &bold(12, Tone::MUTED))?;
         for (name, rows) in &self.overview.groups {
             let heading = take(&mut rest, HEADING);
             heading.margin(1, 1, 0, 0).fill(&Tone::RULE.rgb().mix(0.6))?;
@@ -182,7 +183,7 @@ impl<'o> Layout<'o> {
         self.values(&values, y, &row.values, plain)?;
         let bottom = [(0, height as i32), (width as i32, height as i32)];
         area.draw(&PathElement::new(bottom, Tone::RULE.rgb().mix(0.6)))?;
-        let Some(ratio) = &row.ratio else { return Ok(()) };
+        let Some(ratio) = &row.ratio else { return write_at_right(&values, y, "no ratio", &plain(12, Tone::MUTED)) };
         let tone = Tone::of_verdict(ratio.verdict);
         let style = if matches!(ratio.verdict, Some(Verdict::Better | Verdict::Worse)) { bold } else { plain };
         write_at_right(&values, y, &ratio.answer(), &style(12, tone))?;

@@ -46,6 +46,10 @@ pub(crate) fn conclude(result: Result<Vec<SummaryRow>, SessionError>, out: &Path
             );
             Ok(EXIT_INTERRUPTED)
         }
+        Err(SessionError::Run(RunError::HostLost(loss))) => {
+            eprintln!("{loss}\nto resume, repeat the command with OUT={0} (harness: --out {0})", out.display());
+            Ok(EXIT_INCOMPLETE)
+        }
         Err(error) => Err(error.to_string()),
     }
 }

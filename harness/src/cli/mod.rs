@@ -1,12 +1,12 @@
 //! Parses the command line and dispatches to the subcommands.
 
 mod exit;
+mod hosts;
 mod repeat;
 mod select;
 pub mod show;
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,13 +19,15 @@ use walrus_drivers::walrus::Baseline;
 use walrus_drivers::{System, Tools, registry};
 
 use self::exit::{EXIT_INCOMPLETE, EXIT_INTERRUPTED, conclude};
+use self::hosts::CheckedHosts;
 use crate::error::{RunError, STOP};
-use crate::host;
 use crate::host::Throttle;
 use crate::host::bench_dir::BenchDir;
 use crate::host::memory::FreedMemory;
 use crate::host::proc::Device;
+use crate::host::query;
 use crate::plan::{Plan, RunOptions, profile, resume};
+use crate::results::csv::SummaryRow;
 use crate::run::preflight::Finding;
 use crate::run::provenance::ResumeState;
 use crate::run::session::{Session, SessionError};
@@ -68,6 +70,12 @@ enum Command {
     /// Run a client in a worker process (started by `run`).
     #[command(hide = true)]
     Worker,
+    /// Run a process that ends with its connection (started by `run --hosts`).
+    #[command(hide = true)]
+    Keep,
+    /// Answer queries about this machine (started by `run --hosts`).
+    #[command(hide = true)]
+    Host,
 }
 
 #[derive(Debug, Args)]
@@ -97,12 +105,15 @@ struct Folders {
 #[derive(Debug, Args)]
 struct RunArgs {
     /// Profile that selects rows, durations and rounds: smoke, quick, reference (used for `results/reference`),
-    /// design (what each idea of Walrus is worth), baseline (the default with --baseline), or a TOML file like those in
-    /// harness/profiles.
-    #[arg(long, default_value = "quick", default_value_if("baseline", ArgPredicate::IsPresent, "baseline"))]
+    /// design (what each idea of Walrus is worth), baseline (the default with --baseline), hosts (the default with
+    /// --hosts), or a TOML file like those in harness/profiles.
+    #[arg(long, default_value = "quick", default_value_ifs([
+        ("baseline", ArgPredicate::IsPresent, "baseline"),
+        ("hosts", ArgPredicate::IsPresent, "hosts"),
+    ]))]
     profile: String,
     /// Run these workloads instead of the profile's: names of built-in ones, or paths of TOML files or of OpenMessaging
-    /// Benchmark's YAML files (repeatable or comma-separated).
+    /// Benchmark's workload and driver files (repeatable or comma-separated).
     #[arg(long, value_delimiter = ',')]
     workload: Vec<String>,
     /// Override a parameter of the workloads, as in record_bytes=4KiB. Several values are a sweep: partitions=1,4,16
@@ -128,8 +139,12 @@ struct RunArgs {
     /// Run only these systems (comma-separated).
     #[arg(long, value_delimiter = ',', env = "SYSTEMS")]
     systems: Vec<String>,
-    /// Measure a running Kafka-compatible cluster instead of local systems. Repeat it to compare clusters.
-    #[arg(long, value_name = "[NAME=]HOST:PORT,...", conflicts_with_all = ["systems", "baseline"])]
+    /// Start the brokers on the hosts of this TOML file, over ssh.
+    #[arg(long, value_name = "FILE", conflicts_with = "bootstrap")]
+    hosts: Option<PathBuf>,
+    /// Measure a running Kafka-compatible cluster instead of local systems. Repeat it to compare clusters. FILE is a
+    /// client.properties with its TLS and SASL settings, and optionally its bootstrap.servers.
+    #[arg(long, value_name = "[NAME=]HOST:PORT,...[@FILE]", conflicts_with_all = ["systems", "baseline"])]
     bootstrap: Vec<String>,
     /// Replication factor of the topics on those clusters. Default: 3, or the number of brokers if that is lower.
     #[arg(long, requires = "bootstrap")]
@@ -151,6 +166,8 @@ struct RunArgs {
 pub(crate) fn main() -> i32 {
     match Cli::parse().command {
         Command::Worker => walrus_worker::main(crate::run::crash_trial::run),
+        Command::Keep => report(walrus_ssh::keeper::run().map(|()| 0).map_err(|error| error.to_string())),
+        Command::Host => report(query::serve().map(|()| 0).map_err(|error| error.to_string())),
         Command::RawServer(args) => raw_server(&args),
         Command::Systems(folders) => systems(&folders),
         Command::Show(command) => report(show::run(&command).map(|()| 0).map_err(|error| error.to_string())),
@@ -195,19 +212,28 @@ fn systems(folders: &Folders) -> i32 {
 
 fn run(args: &RunArgs, is_dry_run: bool) -> Result<i32, String> {
     let clusters = args.clusters()?;
-    let tools = Tools { clusters: clusters.clone(), ..tools(args.baseline.as_deref(), &args.folders) };
+    let hosts = args.hosts.as_deref().map(CheckedHosts::of).transpose()?;
+    let survey = hosts.as_ref().map(CheckedHosts::survey);
+    let broker_java = hosts.as_ref().and_then(CheckedHosts::java_version);
+    let tools = Tools { clusters: clusters.clone(), broker_java, ..tools(args.baseline.as_deref(), &args.folders) };
     watch_signals()?;
     if args.baseline.is_some() {
         Baseline.check(&tools).map_err(|error| error.to_string())?;
     }
 
-    let throttle = Throttle::read();
+    let throttle = survey.map_or_else(Throttle::read, Throttle::of_brokers);
     let mut plan = Plan::make(&args.options(), throttle)?;
     let mut skipped = if clusters.is_empty() { BTreeSet::new() } else { select::remote(&mut plan, &clusters) };
+    match &hosts {
+        Some(hosts) => skipped.append(&mut hosts.select(&mut plan)?),
+        None => select::allow_networks(&plan)?,
+    }
     let missing = preflight::missing(&plan, &tools);
     skipped.append(&mut select::local(&mut plan, &tools, &missing));
     let bench = BenchDir::make(&args.bench_dir)?;
-    skipped.append(&mut select::with_hosts(&mut plan, &bench.0)?);
+    if hosts.is_none() {
+        skipped.append(&mut select::with_hosts(&mut plan, &bench.0)?);
+    }
     plan.notes.iter().for_each(|note| eprintln!("{}", note.trim_end()));
     skipped.iter().for_each(|skipped| eprintln!("{skipped}"));
     if plan.blocks.is_empty() && plan.survival.is_empty() {
@@ -220,8 +246,8 @@ fn run(args: &RunArgs, is_dry_run: bool) -> Result<i32, String> {
     plan.burst_bytes = before.burst_bytes.unwrap_or(plan.burst_bytes);
 
     let env = Env { raw_settings: before.raw_settings, ..environment(tools, &bench.0) };
-    let found = preflight::check(&plan, &env);
-    let mut warnings = report_findings(missing.into_values().chain(found).collect())?;
+    let found = preflight::check(&plan, &env, survey);
+    let warnings = report_findings(missing.into_values().chain(found).collect())?;
 
     announce(&plan, &args.workload, &clusters, &out);
     if before.rows > 0 {
@@ -240,27 +266,41 @@ fn run(args: &RunArgs, is_dry_run: bool) -> Result<i32, String> {
     described["skipped"] = serde_json::json!(skipped);
     // A control must not be added to a run with other systems, which the report would then take for the same one.
     described["fingerprint"]["control"] = serde_json::json!(args.control);
+    described["fingerprint"]["hosts"] = serde_json::json!(hosts.as_ref().map(CheckedHosts::checksum));
+    described["hosts"] = serde_json::json!(hosts.as_ref().map(CheckedHosts::describe));
     resume::check(&out, &described["fingerprint"])?;
     described["repeat"] =
         repeat::save(args, &plan, &out).map_err(|error| format!("{}: {error}", out.display()))?.into();
 
-    let warmed = host::memory::warm_and_measure(&env.bench_dir, plan.profile.warm_memory_bytes);
-    let result = warmed.map_err(SessionError::from).and_then(|freed_memory| {
-        if let Some(warning) = freed_memory.and_then(FreedMemory::warning) {
-            eprintln!("warning: {warning}");
-            warnings.push(warning);
-        }
-        described["warnings"] = serde_json::json!(warnings);
-        described["machine"]["freed_memory"] = serde_json::json!(freed_memory);
-        host::quiesce()?;
-        provenance::save(&out, &described).map_err(RunError::from)?;
-        let env = Env { is_freed_memory_slow: freed_memory.is_some_and(|memory| memory.is_slow), ..env };
-        Session::open(env, &plan, &out)?.verbose(args.verbose).run()
-    });
+    let testbed = hosts.map(|hosts| hosts.connect(&plan, &env.tools, &bench)).transpose()?;
+    let result = measure(args, &plan, Env { testbed, ..env }, &out, described, warnings);
 
     drop(bench);
     clean_up(&clusters);
     conclude(result, &out)
+}
+
+/// Prepares the brokers' machines, saves the description of the run, and runs the plan.
+fn measure(
+    args: &RunArgs,
+    plan: &Plan,
+    env: Env,
+    out: &Path,
+    mut described: serde_json::Value,
+    mut warnings: Vec<String>,
+) -> Result<Vec<SummaryRow>, SessionError> {
+    let freed_memory = query::warm_memory(env.testbed.as_deref(), &env.bench_dir, plan.profile.warm_memory_bytes)?;
+    if let Some(warning) = freed_memory.and_then(FreedMemory::warning) {
+        eprintln!("warning: {warning}");
+        warnings.push(warning);
+    }
+    described["warnings"] = serde_json::json!(warnings);
+    described["machine"]["freed_memory"] = serde_json::json!(freed_memory);
+    query::quiesce_all(env.testbed.as_deref())?;
+    provenance::save(out, &described).map_err(RunError::from)?;
+
+    let env = Env { is_freed_memory_slow: freed_memory.is_some_and(|memory| memory.is_slow), ..env };
+    Session::open(env, plan, out)?.verbose(args.verbose).run()
 }
 
 /// Removes what the run has created on remote clusters.
@@ -278,12 +318,11 @@ impl RunArgs {
         if self.bootstrap.is_empty() {
             return Ok(Vec::new());
         }
-        let (found, replicas) = walrus_probe::probe(&self.bootstrap, self.replicas.as_deref())?;
-        let cluster = |walrus_probe::Cluster { name, bootstrap, brokers }| {
-            let prefix = format!("walrus-{:016x}-", RandomState::new().hash_one(&name));
-            RemoteCluster { name, bootstrap, brokers: brokers as u32, replicas: replicas as u32, prefix }
-        };
-        Ok(found.into_iter().map(cluster).collect())
+        let found = walrus_probe::parse_clusters(&self.bootstrap)?;
+        for cluster in found.iter().filter(|cluster| !cluster.unused.is_empty()) {
+            eprintln!("{}: these properties have no effect: {}", cluster.name, cluster.unused.join(", "));
+        }
+        walrus_drivers::remote::contact(&found, self.replicas.as_deref())
     }
 
     fn options(&self) -> RunOptions {
@@ -318,8 +357,8 @@ fn announce(plan: &Plan, workloads: &[String], clusters: &[RemoteCluster], out: 
         seconds += warm_ups * remote::WARM_UP_S;
         let bytes = (written_bytes + warm_ups * remote::WARM_UP_BYTES as f64) / clusters.len() as f64;
         disk = format!("{:.1} GB written per replica, or more if the brokers are fast", bytes / 1e9);
-        for RemoteCluster { name, brokers, prefix, .. } in clusters {
-            println!("{name}: brokers: {brokers}, replicas: {replicas}, topics and groups: {prefix}*");
+        for RemoteCluster { name, protocol, brokers, prefix, .. } in clusters {
+            println!("{name}: {protocol}, brokers: {brokers}, replicas: {replicas}, topics and groups: {prefix}*");
         }
         println!("the brokers need disk space for all of it unless they apply retention within seconds");
     }

@@ -41,9 +41,10 @@ fn command(args: &RunArgs, mut files: Vec<String>) -> String {
         ("PROFILE", args.profile.clone()),
         ("WORKLOAD", if has_workloads { files.join(",") } else { String::new() }),
         ("SET", if has_workloads { String::new() } else { args.set.join(" ") }),
-        ("ROUNDS", args.rounds.map(|rounds| rounds.to_string()).unwrap_or_default()),
+        ("ROUNDS", args.rounds.map_or_default(|rounds| rounds.to_string())),
         ("SYSTEMS", args.systems.join(",")),
         ("CONTROL", args.control.clone().unwrap_or_default()),
+        ("HOSTS", args.hosts.as_ref().map_or_default(|path| path.display().to_string())),
         ("BOOTSTRAP", args.bootstrap.join(" ")),
         ("REPLICAS", args.replicas.clone().unwrap_or_default()),
     ];

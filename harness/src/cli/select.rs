@@ -5,8 +5,9 @@ use std::path::Path;
 
 use serde::Serialize;
 use walrus_drivers::remote::RemoteCluster;
-use walrus_drivers::{Tools, registry, slow_fsync};
-use walrus_faults::{DiskSize, Machine, MemoryLimit};
+use walrus_drivers::{Tools, registry};
+use walrus_faults::{DiskSize, Machine, MemoryLimit, slow_fsync};
+use walrus_ssh::Entry;
 
 use crate::host::proc::Device;
 use crate::plan::profile::{RowName, natural_deployment};
@@ -81,25 +82,53 @@ pub(super) fn local(plan: &mut Plan, tools: &Tools, missing: &BTreeMap<String, F
     skipped
 }
 
-/// Prepares this process for the cases with disks or links of their own, and removes those whose hardware is
-/// impossible here.
+/// Lets a user without root give nodes their own links, if the plan has any. No thread may have been started yet.
+pub(super) fn allow_networks(plan: &Plan) -> Result<(), String> {
+    if !plan.blocks.iter().any(|block| block.case.has_links()) {
+        return Ok(());
+    }
+    match walrus_faults::allow_networks() {
+        // `with_hosts` reports the cases that this affects.
+        Ok(()) | Err(walrus_faults::Error::NotAllowed) => Ok(()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Prepares this process for the cases with disks, links or zones, and removes those whose hardware is impossible
+/// here. If the profile allows it, such a case loses only its zones.
 pub(super) fn with_hosts(plan: &mut Plan, bench_dir: &Path) -> Result<BTreeSet<Skipped>, String> {
     let dir = tempfile::tempdir_in(bench_dir).map_err(|error| format!("{}: {error}", bench_dir.display()))?;
     let obstacle = |case: &Case| match Hosts::prepare(case, dir.path()).err()? {
-        walrus_faults::Error::NotAllowed => Some(
-            "a disk or a link for each node needs root; put sudo env \"PATH=$PATH\" \"HOME=$HOME\" before the command"
-                .into(),
-        ),
-        error => Some(format!("failed to give a node its own disk or link: {error}")),
+        walrus_faults::Error::NotAllowed => {
+            let cause = if case.disk_bytes_per_s.is_some() {
+                "a disk for each node needs root"
+            } else {
+                "links and zones need user namespaces or root"
+            };
+            Some(format!("{cause}; put sudo env \"PATH=$PATH\" \"HOME=$HOME\" before the command"))
+        }
+        error => Some(format!("failed to give a node its own disk, link or zone: {error}")),
     };
 
     let mut obstacles = BTreeMap::new();
     let mut skipped = BTreeSet::new();
-    plan.blocks.retain(|Block { workload, case, .. }| {
-        let needs = [case.disk_bytes_per_s, case.link_bytes_per_s].map(|speed| speed.is_some());
-        let reason = obstacles.entry(needs).or_insert_with(|| if case.has_hosts() { obstacle(case) } else { None });
-        skipped.extend(reason.iter().map(|reason| Skipped::new(workload, "", reason)));
-        reason.is_none()
+    plan.blocks.retain_mut(|Block { workload, case, .. }| {
+        let needs = [case.disk_bytes_per_s.is_some(), case.link_bytes_per_s.is_some(), case.zones.is_some()];
+        let Some(reason) = obstacles.entry(needs).or_insert_with(|| obstacle(case)) else { return true };
+
+        let is_optional = plan.profile.block.iter().any(|table| table.workload == *workload && table.zones_optional);
+        // Without its zones, a case that the user has changed would not be what was asked for.
+        if is_optional && case.varies.is_empty() && !case.has_own_cluster() {
+            *case = case.without_zones();
+            skipped.insert(Skipped::new(
+                workload,
+                "",
+                &format!("only its zones, so it runs without a delay: {reason}"),
+            ));
+            return true;
+        }
+        skipped.insert(Skipped::new(workload, "", reason));
+        false
     });
 
     let limits_memory = plan.blocks.iter().any(|block| block.case.memory_bytes.is_some());
@@ -109,7 +138,8 @@ pub(super) fn with_hosts(plan: &mut Plan, bench_dir: &Path) -> Result<BTreeSet<S
     }
     if Device::of(bench_dir).is_none() {
         let reason = "the directory has no block device whose writes could be counted; choose another BENCH_DIR";
-        let of_wear = plan.blocks.extract_if(.., |block| block.case.kind == Kind::Wear);
+        let needs_device = |case: &Case| case.kind == Kind::Wear && case.disk_bytes_per_s.is_none();
+        let of_wear = plan.blocks.extract_if(.., |block| needs_device(&block.case));
         skipped.extend(of_wear.map(|block| Skipped::new(&block.workload, "", reason)));
     }
     Ok(skipped)
@@ -129,6 +159,48 @@ fn try_simulated_disk() -> Result<(), String> {
     }
 }
 
+/// Keeps the brokers of Walrus and Kafka, in the cases that can run on the `brokers` of a hosts file.
+pub(super) fn on_hosts(plan: &mut Plan, brokers: &[Entry]) -> BTreeSet<Skipped> {
+    let mut skipped = BTreeSet::new();
+    if !std::mem::take(&mut plan.survival).is_empty() {
+        skipped.insert(Skipped::new(SURVIVAL, "", "the crash tests run only on this machine"));
+    }
+
+    plan.blocks.retain_mut(|Block { workload, case, rows, has_ceilings, .. }| {
+        let is_optional = plan.profile.block.iter().any(|table| table.workload == *workload && table.zones_optional);
+        if is_optional && case.varies.is_empty() && !case.has_own_cluster() {
+            *case = Case { about: case.about.clone(), ..case.without_zones() };
+            skipped.insert(Skipped::new(workload, "", "only its modelled zones, which the hosts file replaces"));
+        }
+        if let Some(reason) = limits::hosts_obstacle(case, brokers) {
+            skipped.insert(Skipped::new(workload, "", &reason));
+            return false;
+        }
+
+        let raw = std::mem::take(has_ceilings).then(RowName::raw);
+        for row in rows.extract_if(.., |row| !limits::is_managed(row)).chain(raw) {
+            let reason = "only the brokers of Walrus and Kafka run on other hosts";
+            skipped.insert(Skipped::new(workload, &row.system, reason));
+        }
+        !rows.is_empty()
+    });
+    plan.profile.raw_trials_max = 0;
+    skipped
+}
+
+/// Replaces each row of the light client by that of librdkafka, unless that is there already.
+fn with_librdkafka(rows: Vec<RowName>) -> Vec<RowName> {
+    let mut replaced = Vec::new();
+    for mut row in rows {
+        let words: Vec<String> = row.words().into_iter().filter(|word| word != "light").collect();
+        row.variant = words.join("-");
+        if !replaced.contains(&row) {
+            replaced.push(row);
+        }
+    }
+    replaced
+}
+
 /// Gives each cluster the rows of `kafka`, in the cases that need nothing but Kafka requests.
 pub(super) fn remote(plan: &mut Plan, clusters: &[RemoteCluster]) -> BTreeSet<Skipped> {
     let mut skipped = BTreeSet::new();
@@ -136,12 +208,22 @@ pub(super) fn remote(plan: &mut Plan, clusters: &[RemoteCluster]) -> BTreeSet<Sk
         skipped.insert(Skipped::new(SURVIVAL, "", "the harness cannot crash a remote broker or cut its power"));
     }
 
+    let is_secured = clusters.iter().any(|cluster| cluster.properties.is_some());
+    if is_secured {
+        // That applies to all clusters, so that each row has its counterpart.
+        plan.notes.push("librdkafka replaces the light client, which has neither TLS nor SASL".into());
+    }
+
     let mut loads = Vec::new();
     for mut block in std::mem::take(&mut plan.blocks) {
         let of_each = |row: &RowName| -> Vec<RowName> {
             clusters.iter().map(|cluster| RowName { system: cluster.name.clone(), ..row.clone() }).collect()
         };
-        let rows: Vec<RowName> = block.rows.iter().filter(|row| row.system == MODEL).flat_map(of_each).collect();
+        let mut models: Vec<RowName> = block.rows.iter().filter(|row| row.system == MODEL).cloned().collect();
+        if is_secured {
+            models = with_librdkafka(models);
+        }
+        let rows: Vec<RowName> = models.iter().flat_map(of_each).collect();
         let has_nodes = block.case.nodes > 1;
         block.case.nodes = 1;
         block.case.replicas = 1;
@@ -149,7 +231,7 @@ pub(super) fn remote(plan: &mut Plan, clusters: &[RemoteCluster]) -> BTreeSet<Sk
         block.case.varies = varies.join(" ");
 
         let load = Case { title: String::new(), about: String::new(), varies: String::new(), ..block.case.clone() };
-        let obstacle = match limits::remote_obstacle(&block.case) {
+        let obstacle = match limits::remote_obstacle(&block.case, is_secured) {
             None if rows.is_empty() => Some("it has no row of `kafka`, whose clients a remote cluster gets"),
             None if loads.contains(&load) => Some("it would repeat another case, because all of them use REPLICAS"),
             obstacle => obstacle,

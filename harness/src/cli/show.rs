@@ -1,4 +1,4 @@
-//! The subcommands that present existing results: `report`, `publish`, `compare` and `scale-report`.
+//! The subcommands that present existing results: `report`, `publish` and `compare`.
 
 use std::path::{Path, PathBuf};
 
@@ -36,11 +36,6 @@ pub enum Show {
         #[arg(long)]
         json: bool,
     },
-    /// Draw the charts of `make check SUITE=cluster-scale` from its costs.csv.
-    ScaleReport {
-        /// Directory of the run, such as results/scale.
-        dir: PathBuf,
-    },
 }
 
 /// Runs the subcommand and prints its results to standard output.
@@ -53,7 +48,6 @@ pub fn run(command: &Show) -> Result<(), PublishError> {
         Show::Publish { dir: Some(dir), results } => list(&published::publish(dir, results)?),
         Show::Publish { dir: None, results } => list(&[published::draw(results)?]),
         Show::Compare { before, after, json } => compare_runs(before, after, *json)?,
-        Show::ScaleReport { dir } => list(&report::scale::write(dir)?),
     }
     Ok(())
 }

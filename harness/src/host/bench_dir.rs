@@ -1,6 +1,9 @@
 //! The temporary directory in which the systems under test store their data.
 
+use std::os::fd::IntoRawFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 /// A temporary data directory that is removed on drop.
 pub(crate) struct BenchDir(pub(crate) PathBuf);
@@ -15,6 +18,15 @@ impl BenchDir {
         let dir = parent.join(format!("{}{}", Self::PREFIX, std::process::id()));
         std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
         Ok(BenchDir(dir))
+    }
+
+    /// Starts a shell that removes the directory when this process ends, even by SIGKILL. Nothing may be mounted in it.
+    pub(crate) fn remove_at_exit(&self) -> std::io::Result<()> {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", r#"read -r _; rm -rf "$0""#]).arg(&self.0).stdin(Stdio::piped()).process_group(0);
+        // The pipe is never closed, so the shell's input ends only with this process.
+        let _open = shell.spawn()?.stdin.take().map(IntoRawFd::into_raw_fd);
+        Ok(())
     }
 
     /// Removes directories left by killed runs, which would otherwise waste gigabytes unnoticed.

@@ -3,7 +3,7 @@
 //! Embedded systems, the clients of external servers, and crash tests use all cores.
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 use serde::Serialize;
 use walrus_drivers::process::{allowed_cpus, pin_children, set_affinity};
@@ -20,9 +20,16 @@ pub struct Split {
     pub servers: Vec<usize>,
 }
 
+static SPLIT: OnceLock<Option<Split>> = OnceLock::new();
+
+/// Leaves all CPUs to the clients, because the servers run on other machines. It must precede any [`split`].
+pub fn leave_to_clients() {
+    assert!(SPLIT.get_or_init(|| None).is_none(), "the cores have been split already");
+}
+
 /// Returns this machine's split, or `None` if clients and servers share all CPUs.
 pub fn split() -> Option<&'static Split> {
-    static SPLIT: LazyLock<Option<Split>> = LazyLock::new(|| {
+    let split = SPLIT.get_or_init(|| {
         let siblings = |cpu: usize| {
             std::fs::read_to_string(format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list")).ok()
         };
@@ -30,7 +37,7 @@ pub fn split() -> Option<&'static Split> {
         let is_large = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= CPUS_MIN);
         Split::of(&allowed_cpus(), siblings).filter(|_| is_large)
     });
-    SPLIT.as_ref()
+    split.as_ref()
 }
 
 impl Split {

@@ -8,7 +8,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Instant;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use walrus_worker::meminfo;
 
@@ -29,7 +29,7 @@ const MARGIN_BYTES_MAX: u64 = 2 << 30;
 const SLOW_FACTOR: f64 = 2.0;
 
 /// The median rates at which the page cache takes free memory into use. Recorded in `env.json`.
-#[derive(Debug, Clone, Copy, Serialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct FreedMemory {
     /// For memory that has been free for a while.
     idle_mb_per_s: f64,

@@ -1,13 +1,19 @@
 //! Measures the CPU, memory and I/O used during the timed part of a run.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use walrus_drivers::slow_fsync::Delayed;
+use walrus_drivers::Process;
+use walrus_faults::slow_fsync::Delayed;
+use walrus_worker::meminfo;
 
-use crate::host::jit::{self, Jit};
+use crate::error::RunError;
 use crate::host::proc::{Device, DeviceUse, MachineCpu, ProcessUse};
-use crate::host::{cores, proc};
+use crate::host::query::{self, Counters, Query};
+use crate::host::testbed::Testbed;
+use crate::host::usage::{HostsMeter, HostsReading};
+use crate::host::{cores, jit};
 use crate::results::csv::SummaryRow;
 use crate::results::flags::Flag;
 
@@ -22,92 +28,119 @@ const OTHER_FLUSHES_PER_S_MAX: f64 = 50.0;
 #[derive(Debug)]
 pub struct Meter {
     started: Instant,
-    worker_pid: u32,
-    server_pids: Option<Vec<u32>>,
+    workers: Vec<Process>,
+    /// `None` if the system is embedded, or cannot be observed.
+    servers: Option<Vec<Process>>,
     device: Option<Device>,
-    worker: ProcessUse,
-    server: ProcessUse,
+    hosts: Option<HostsMeter>,
+    workers_before: Vec<Counters>,
+    servers_before: Option<Vec<Counters>>,
     device_before: DeviceUse,
     delayed: Delayed,
     machine: MachineCpu,
-    jit: Jit,
-    ring_operations: Option<u64>,
-    threads_before: HashMap<u32, Duration>,
-    threads: HashMap<u32, Duration>,
+    /// The CPU time of each worker's threads.
+    threads_before: Vec<HashMap<u32, Duration>>,
+    threads: Vec<HashMap<u32, Duration>>,
     sampled: Duration,
 }
 
 impl Meter {
-    /// Reads all counters.
-    pub fn start(worker_pid: u32, server_pids: Option<Vec<u32>>, device: Option<Device>) -> Meter {
-        proc::reset_rss_peak(worker_pid);
-        server_pids.iter().flatten().for_each(|pid| proc::reset_rss_peak(*pid));
-        let threads_before = proc::thread_cpu(worker_pid);
-        Meter {
-            ring_operations: proc::io_uring_operations(server_pids.as_deref().unwrap_or(&[worker_pid])),
+    /// Reads all counters. With a `testbed`, its hosts' devices take the place of `device`.
+    pub fn start(
+        workers: Vec<Process>,
+        servers: Option<Vec<Process>>,
+        device: Option<Device>,
+        testbed: Option<Arc<Testbed>>,
+    ) -> Result<Meter, RunError> {
+        let threads_before = query::ask_processes(&workers, Query::Threads)?;
+        Ok(Meter {
+            hosts: testbed.map(HostsMeter::start).transpose()?,
+            workers_before: Counters::reset(&workers)?,
+            servers_before: servers.as_deref().map(Counters::reset).transpose()?,
             started: Instant::now(),
-            worker_pid,
-            worker: ProcessUse::read(worker_pid),
-            server: server_pids.as_deref().map(ProcessUse::read_all).unwrap_or_default(),
-            jit: Jit::start(server_pids.as_deref().unwrap_or_default()),
-            server_pids,
-            device_before: device.as_ref().map(Device::read).unwrap_or_default(),
+            workers,
+            servers,
+            device_before: device.as_ref().map_or_default(Device::read),
             device,
             delayed: Delayed::read(),
             machine: MachineCpu::read(),
             threads: threads_before.clone(),
             threads_before,
             sampled: Duration::ZERO,
-        }
+        })
     }
 
     /// Discards the usage so far.
-    pub fn restart(&mut self) {
-        *self = Meter::start(self.worker_pid, self.server_pids.take(), self.device.take());
+    pub fn restart(&mut self) -> Result<(), RunError> {
+        let testbed = self.hosts.as_ref().map(HostsMeter::testbed);
+        *self = Meter::start(self.workers.clone(), self.servers.take(), self.device.take(), testbed)?;
+        Ok(())
     }
 
-    /// Samples the CPU time of the client's threads, which have exited by the end of the run.
-    pub fn sample(&mut self) {
-        self.threads.extend(proc::thread_cpu(self.worker_pid));
+    /// Samples the client's threads and the hosts' sockets, which are gone by the end of the run.
+    pub fn sample(&mut self) -> Result<(), RunError> {
+        let now: Vec<HashMap<u32, Duration>> = query::ask_processes(&self.workers, Query::Threads)?;
+        self.threads.iter_mut().zip(now).for_each(|(threads, now)| threads.extend(now));
         self.sampled = self.started.elapsed();
+        self.hosts.as_mut().map_or(Ok(()), HostsMeter::sample)
+    }
+
+    /// Returns the bytes that the brokers' machines have yet to write to their devices.
+    pub fn dirty_bytes(&self) -> u64 {
+        self.hosts.as_ref().map_or_else(meminfo::dirty_bytes, HostsMeter::dirty_bytes)
     }
 
     /// Returns the usage since the start.
-    pub fn read(&self) -> Reading {
-        let worker = ProcessUse::read(self.worker_pid);
-        let server = self.server_pids.as_deref().map(ProcessUse::read_all);
-        let busiest = self
-            .threads
-            .iter()
-            .map(|(tid, cpu)| cpu.saturating_sub(self.threads_before.get(tid).copied().unwrap_or_default()));
-        let busiest = busiest.max().unwrap_or_default().as_secs_f64();
-        let holder = server.unwrap_or(worker);
-        let holder_before = if server.is_some() { self.server } else { self.worker };
+    pub fn read(&self) -> Result<Reading, RunError> {
+        let elapsed = self.started.elapsed();
+        let workers = Counters::read(&self.workers)?;
+        let servers = self.servers.as_deref().map(Counters::read).transpose()?;
+        let nodes = servers.as_ref().map_or(0, Vec::len);
+        let hosts = self.hosts.as_ref().map(|hosts| hosts.read(nodes)).transpose()?;
+
+        let total = |all: &[Counters]| all.iter().map(|counters| counters.usage).sum::<ProcessUse>();
+        let cpu_since = |before: &[Counters], now: &[Counters]| total(now).cpu.saturating_sub(total(before).cpu);
+        let holders = servers.as_deref().unwrap_or(&workers);
+        let holders_before = self.servers_before.as_deref().unwrap_or(&self.workers_before);
+        let rings =
+            |all: &[Counters]| all.iter().filter_map(|one| one.ring_operations).reduce(|sum, count| sum + count);
+
         let flushes = self
             .device
             .as_ref()
             .and_then(|device| Some(device.read().flushes?.saturating_sub(self.device_before.flushes?)));
-        let ring_operations = proc::io_uring_operations(self.server_pids.as_deref().unwrap_or(&[self.worker_pid]));
+        let is_flush_counted = self.device.as_ref().is_some_and(Device::counts_every_flush);
 
-        Reading {
-            ring_operations: ring_operations.map(|now| now.saturating_sub(self.ring_operations.unwrap_or(0))),
-            elapsed: self.started.elapsed(),
-            client_cpu: worker.cpu.saturating_sub(self.worker.cpu),
-            server_cpu: server.map(|server| server.cpu.saturating_sub(self.server.cpu)),
-            written_bytes: holder.write_bytes.saturating_sub(holder_before.write_bytes),
-            rss_peak_bytes: holder.rss_peak_bytes,
-            rss_added_bytes: holder.rss_peak_bytes.saturating_sub(holder_before.rss_peak_bytes),
-            device_flushes: flushes,
+        Ok(Reading {
+            ring_operations: rings(holders).map(|now| now.saturating_sub(rings(holders_before).unwrap_or(0))),
+            elapsed,
+            client_cpu: cpu_since(&self.workers_before, &workers),
+            server_cpu: servers.is_some().then(|| cpu_since(holders_before, holders)),
+            written_bytes: total(holders).write_bytes.saturating_sub(total(holders_before).write_bytes),
+            rss_peak_bytes: total(holders).rss_peak_bytes,
+            rss_added_bytes: total(holders).rss_peak_bytes.saturating_sub(total(holders_before).rss_peak_bytes),
+            device_flushes: hosts.as_ref().map_or(flushes, |hosts| hosts.flushes),
+            is_flush_counted: hosts.as_ref().map_or(is_flush_counted, |hosts| hosts.is_flush_counted),
             delayed: self.delayed.elapsed(),
-            jit_pct: self.jit.busiest_pct(),
-            steal_pct: MachineCpu::read().steal_pct_since(self.machine),
-            busiest_thread: (self.sampled > Duration::from_millis(900)).then(|| busiest / self.sampled.as_secs_f64()),
-        }
+            jit_pct: servers.as_deref().and_then(|servers| jit::busiest_pct(holders_before, servers)),
+            steal_pct: hosts.as_ref().map_or(MachineCpu::read().steal_pct_since(self.machine), |hosts| hosts.steal_pct),
+            busiest_thread: self.busiest_thread(),
+            hosts,
+        })
+    }
+
+    /// Returns the fraction of a core that the busiest thread of any worker has used, if the samples span enough time.
+    fn busiest_thread(&self) -> Option<f64> {
+        let used = self.threads.iter().zip(&self.threads_before).flat_map(|(threads, before)| {
+            threads.iter().map(|(tid, cpu)| cpu.saturating_sub(before.get(tid).copied().unwrap_or_default()))
+        });
+        let busiest = used.max().unwrap_or_default();
+        (self.sampled > Duration::from_millis(900)).then(|| busiest.div_duration_f64(self.sampled))
     }
 }
 
 /// The resources used during a run.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Reading {
     elapsed: Duration,
     client_cpu: Duration,
@@ -117,6 +150,8 @@ pub struct Reading {
     /// The peak, less the resident memory at the start.
     rss_added_bytes: u64,
     device_flushes: Option<u64>,
+    /// Whether every fsync shows up in them.
+    pub is_flush_counted: bool,
     delayed: Delayed,
     /// `None` without an `io_uring`.
     ring_operations: Option<u64>,
@@ -125,6 +160,8 @@ pub struct Reading {
     pub jit_pct: Option<f64>,
     /// Fraction of a core used by the client's busiest thread.
     busiest_thread: Option<f64>,
+    /// What each host has used, if the brokers run on other machines.
+    pub hosts: Option<HostsReading>,
 }
 
 impl Reading {
@@ -147,6 +184,9 @@ impl Reading {
         }
         if self.server_cpu.is_some() && cores::split().is_some() {
             row.flags.add(Flag::Pinned);
+        }
+        if let Some(hosts) = &self.hosts {
+            hosts.fill_zones(row);
         }
         row.jit_pct = self.jit_pct;
         if self.jit_pct.is_some_and(|pct| pct > jit::BUSY_PCT) && row.case.kind.needs_warm_up() {
@@ -181,6 +221,9 @@ impl Reading {
         let share = self.client_cpu.as_secs_f64() / self.elapsed.as_secs_f64().max(1e-9);
         let share_max = cores::split().map_or(f64::from(cores) / 2.0, |split| THREAD_BUSY * split.clients.len() as f64);
         let thread_full = self.busiest_thread.is_some_and(|share| share > THREAD_BUSY);
+        if let Some(hosts) = &self.hosts {
+            return hosts.is_a_client_full || thread_full;
+        }
         self.server_cpu.is_some() && share > share_max || (self.server_cpu.is_some() || is_remote) && thread_full
     }
 }
@@ -197,7 +240,7 @@ mod tests {
                 elapsed: Duration::from_secs(5),
                 device_flushes: Some(flushes),
                 delayed: Delayed { calls: calls.into(), waited: calls * Duration::from_micros(4100) },
-                ..Meter::start(std::process::id(), None, None).read()
+                ..Meter::start(Vec::new(), None, None, None).and_then(|meter| meter.read()).expect("no host to lose")
             };
             let mut row = plain_row("queue-slow-fsync", "kafka", "tuned", 1.0);
             reading.fill_slow_fsync(&mut row);

@@ -3,15 +3,21 @@
 pub mod bench_dir;
 pub mod cores;
 pub mod jit;
+pub mod machine;
 pub mod memory;
 pub mod meter;
 pub mod mount;
 pub mod page_cache;
 pub mod proc;
+pub mod query;
+mod sockets;
+pub mod testbed;
+pub mod usage;
 
 use std::fs;
 use std::time::{Duration, Instant};
 
+use walrus_ssh::check::Survey;
 use walrus_worker::meminfo;
 
 use crate::error::{RunError, check_stop};
@@ -41,7 +47,21 @@ impl Throttle {
             let text = fs::read_to_string(format!("/proc/sys/vm/{name}")).unwrap_or_default();
             text.trim().parse().unwrap_or(0)
         };
-        let available = meminfo::bytes("MemAvailable");
+        Throttle::of(number, meminfo::bytes("MemAvailable"))
+    }
+
+    /// Returns thresholds that are safe for all brokers' hosts: a burst fits the smallest, and a retention that exceeds
+    /// `dirty_bytes` outgrows all page caches together.
+    pub fn of_brokers(survey: &Survey) -> Throttle {
+        let each = survey
+            .brokers()
+            .map(|(_, facts)| Throttle::of(|name| facts.number(name), 1024 * facts.number("MemAvailable")));
+        let each: Vec<Throttle> = each.collect();
+        let smallest = each.iter().min_by_key(|throttle| throttle.point_bytes).expect("there is a broker");
+        Throttle { dirty_bytes: each.iter().map(|throttle| throttle.dirty_bytes).sum(), ..*smallest }
+    }
+
+    fn of(number: impl Fn(&str) -> u64, available: u64) -> Throttle {
         let bytes = |absolute: &str, ratio: &str| match number(absolute) {
             0 => available / 100 * number(ratio),
             bytes => bytes,
@@ -60,8 +80,8 @@ impl Throttle {
     }
 }
 
-/// Syncs all file systems and waits until the device is idle.
-pub fn quiesce() -> Result<(), RunError> {
+/// Syncs all file systems of this machine and waits until the device is idle.
+fn quiesce() -> Result<(), RunError> {
     // SAFETY: takes no arguments and cannot fail.
     unsafe { libc::sync() };
     let deadline = Instant::now() + QUIET_TIMEOUT;

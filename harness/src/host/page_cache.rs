@@ -1,6 +1,6 @@
 //! Evicts a system's files from the page cache, so that its next reads come from the device.
 //!
-//! Linux silently skips the pages that are in use. Right after the records have been verified, some still are: the
+//! Linux silently skips the pages that are in use. Right after a load or a verification, some still are: the
 //! server may have mapped them, or socket buffers may refer to them.
 
 use std::fs::{self, File};

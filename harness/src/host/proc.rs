@@ -6,11 +6,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 /// Attempts to read the counters of an `io_uring`.
 const RING_READS_MAX: usize = 1000;
 
 /// CPU, memory and write counters of a process. All are zero after it exits.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct ProcessUse {
     /// User and system time of all its threads.
     pub cpu: Duration,
@@ -33,10 +35,9 @@ impl ProcessUse {
     }
 }
 
-impl ProcessUse {
-    /// Sums the counters of several processes.
-    pub fn read_all(pids: &[u32]) -> ProcessUse {
-        pids.iter().map(|pid| ProcessUse::read(*pid)).fold(ProcessUse::default(), |sum, one| ProcessUse {
+impl std::iter::Sum for ProcessUse {
+    fn sum<I: Iterator<Item = ProcessUse>>(all: I) -> ProcessUse {
+        all.fold(ProcessUse::default(), |sum, one| ProcessUse {
             cpu: sum.cpu + one.cpu,
             write_bytes: sum.write_bytes + one.write_bytes,
             rss_peak_bytes: sum.rss_peak_bytes + one.rss_peak_bytes,
@@ -44,10 +45,10 @@ impl ProcessUse {
     }
 }
 
-/// Returns the number of operations that the processes have submitted to their open `io_uring` instances, or `None` if
-/// they have none. The kernel is asked, because a broker may have fallen back to blocking calls.
-pub fn io_uring_operations(pids: &[u32]) -> Option<u64> {
-    let descriptors = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten();
+/// Returns the number of operations that a process has submitted to its open `io_uring` instances, or `None` if
+/// it has none. The kernel is asked, because a broker may have fallen back to blocking calls.
+pub fn io_uring_operations(pid: u32) -> Option<u64> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let rings =
         descriptors.filter(|fd| fs::read_link(fd.path()).is_ok_and(|to| to == Path::new("anon_inode:[io_uring]")));
     let submitted = |ring: fs::DirEntry| {
@@ -108,7 +109,7 @@ fn field(text: &str, name: &str) -> Option<u64> {
 }
 
 /// CPU time of the machine in ticks, since boot.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct MachineCpu {
     total: u64,
     stolen: u64,
@@ -147,9 +148,12 @@ pub struct Device {
 }
 
 /// Counters of a device since boot.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct DeviceUse {
     pub written_bytes: u64,
+    pub read_bytes: u64,
+    /// The time in which it had a request in flight.
+    pub busy_ms: u64,
     /// Completed flush requests, or `None` if the kernel does not count them.
     pub flushes: Option<u64>,
 }
@@ -176,7 +180,13 @@ impl Device {
         }) else {
             return DeviceUse::default();
         };
-        DeviceUse { written_bytes: numbers.get(6).copied().unwrap_or(0) * 512, flushes: numbers.get(15).copied() }
+        let number = |place: usize| numbers.get(place).copied().unwrap_or(0);
+        DeviceUse {
+            written_bytes: number(6) * 512,
+            read_bytes: number(2) * 512,
+            busy_ms: number(9),
+            flushes: numbers.get(15).copied(),
+        }
     }
 
     /// Returns true if every fsync shows up in the flush counter. That is not the case if the device has no volatile

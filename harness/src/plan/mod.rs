@@ -4,10 +4,12 @@
 //! all the rows that are compared in it. In each *round* of a block, every row runs once. The *ceilings* are
 //! pseudo-systems that bound the results: `raw` is the bare hardware and `null` is the load generator alone.
 
+pub mod division;
 pub mod limits;
 pub mod order;
 pub mod profile;
 pub mod resume;
+pub mod search;
 mod selection;
 pub mod settings;
 pub mod survival;
@@ -33,6 +35,8 @@ pub const MODEL: &str = "kafka";
 
 /// Records per second on the quiet topic of a sustained run.
 const QUIET_PER_S: f64 = 100.0;
+/// What an `idle` case writes first, to show that its cluster works.
+const IDLE_PAYLOAD_BYTES: u64 = 64 << 10;
 /// No profile shrinks the retention of a partition below this, so that a segment stays larger than a batch.
 const RETENTION_BYTES_MIN: u64 = 8 << 20;
 /// The smallest segment that Kafka accepts.
@@ -84,7 +88,7 @@ pub struct Block {
 
 impl Block {
     /// Returns a key that is equal for the runs that can share a warm broker.
-    pub fn broker(&self, row: &RowName) -> (String, Vec<String>, u32, [bool; 9]) {
+    pub fn broker(&self, row: &RowName) -> (String, Vec<String>, u32, [bool; 10]) {
         let case = &self.case;
         let driver = registry::driver(&row.system);
         let system = driver.as_ref().map_or(row.system.as_str(), |driver| driver.server_name()).to_owned();
@@ -99,6 +103,7 @@ impl Block {
                 row.is_control,
                 case.replicas > 1,
                 case.has_own_cluster(),
+                case.zones.is_some(),
                 case.kind == Kind::Compaction,
                 case.kind == Kind::Queue,
                 case.tls,
@@ -129,6 +134,12 @@ pub struct Plan {
 
 /// Time limit in seconds for writing the records that a case reads or compacts.
 const FIXTURE_S_MAX: f64 = 120.0;
+/// Groups have as long to catch up as they have paused, and these seconds more.
+const CATCH_UP_EXTRA_S: f64 = 10.0;
+/// A replicated load goes on for this long after its last timed record. Kafka's followers learn the high watermark
+/// with the next records, or after `replica.fetch.wait.max.ms`. Their consumers would get the last records of every
+/// round half a second late, which a lasting load never shows, and which is enough to decide a short round's p99.
+const COOL_DOWN_S: f64 = 0.5;
 
 impl Plan {
     /// Selects the blocks and rows for the given options.
@@ -254,10 +265,11 @@ impl Plan {
             Kind::Sustained if !row.is_raw() => profile.sustained_s,
             Kind::Sustained | Kind::Saturation => profile.sustained_s / 3.0,
             Kind::Timed | Kind::Queue | Kind::Footprint => profile.timed_s,
-            Kind::Tail | Kind::Wear => profile.open_s,
+            Kind::Tail | Kind::Ack | Kind::Wear => profile.open_s,
+            Kind::CatchUp => warmup_s + 2.0 * case.lag_s().unwrap_or(0.0) + CATCH_UP_EXTRA_S,
             Kind::Backlog => profile.sustained_s,
             // These must have a `round_s`.
-            Kind::Failover | Kind::Capacity | Kind::Fill => 0.0,
+            Kind::Failover | Kind::Capacity | Kind::Fill | Kind::Idle => 0.0,
             // The first transactions also open the partitions, so a longer round dilutes that cost.
             Kind::Transactions => 2.0 * profile.timed_s,
         };
@@ -271,25 +283,31 @@ impl Plan {
             Kind::Timed | Kind::Footprint => {
                 payload_budget_bytes(round_s, row).map(|bytes| bytes / u64::from(case.replicas))
             }
+            Kind::Idle => Some(IDLE_PAYLOAD_BYTES),
             Kind::Compaction => case.compaction_payload_bytes(),
             Kind::Queue => case.backlog_records.map(|records| records * case.keyed_record_bytes()),
             _ => None,
         };
 
         let first_event_s = case.events().first().map(|event| event.at.as_secs_f64());
+        let seconds = if case.kind.is_steady() { warmup_s + round_s } else { round_s };
+        let cools_down = case.kind == Kind::Tail && case.replicas > 1 && case.rate_per_s.is_some();
         Load {
             record_bytes: case.record_bytes(),
             body: case.body(),
-            seconds: Some(if case.kind.is_end_to_end() { warmup_s + round_s } else { round_s }),
+            seconds: Some(if cools_down { seconds + COOL_DOWN_S } else { seconds }),
             payload_bytes,
             is_burst: case.kind == Kind::Burst,
             primes_partitions: case.prime_partitions,
             rate_per_s: case.rate_per_s.map(|rate| rate as f64),
             warmup_s: if case.rate_per_s.is_some() { warmup_s } else { case.extra_warmup_s.into() },
+            timed_until_s: cools_down.then_some(seconds),
             tail: case.kind.is_end_to_end(),
             groups: case.groups,
             members: case.members,
-            has_ramp: case.kind.has_ramp() || case.kind == Kind::Capacity,
+            lag_bytes: case.lag_bytes,
+            has_ramp: case.kind.has_ramp()
+                || matches!(case.kind, Kind::Capacity | Kind::Timed) && case.extra_warmup_s > 0,
             fills_retention: case.fill_retention,
             quiet_per_s: (case.kind == Kind::Sustained && !row.is_raw()).then_some(QUIET_PER_S),
             pauses_after_s: first_event_s.or(case.kind.is_throttled().then_some(0.0)),
@@ -352,7 +370,7 @@ fn payload_budget_bytes(seconds: f64, row: &RowName) -> Option<u64> {
 pub fn page_cache_bytes(case: &Case, load: &Load) -> u64 {
     match case.kind {
         Kind::Burst => load.payload_bytes.unwrap_or(0) * u64::from(case.replicas),
-        Kind::Timed if case.is_one_in_flight() => 0,
+        Kind::Timed if case.is_one_in_flight() || load.has_ramp => 0,
         Kind::Timed => (load.seconds.unwrap_or(0.0) * SUSTAINED_BYTES_PER_S) as u64,
         _ => 0,
     }
@@ -363,6 +381,7 @@ fn has_ceilings(case: &Case) -> bool {
     // Three replicas on one device cannot be compared with a ceiling that writes once, nor can compressed records
     // with one that writes all their bytes.
     case.nodes == 1
+        && case.extra_warmup_s == 0
         && case.kafka_key().is_none()
         && case.segment_bytes.or(case.retention_bytes).is_none()
         && matches!(case.kind, Kind::Burst | Kind::Timed)
@@ -371,7 +390,8 @@ fn has_ceilings(case: &Case) -> bool {
 /// Loads the requested workloads, or else those of the profile. The profile's changes apply in both cases.
 fn workloads(profile: &Profile, options: &RunOptions) -> Result<Vec<Workload>, String> {
     let mut tables = if options.workloads.is_empty() { profile.block.clone() } else { Vec::new() };
-    for source in options.workloads.iter().filter(|name| *name != SURVIVAL) {
+    let (drivers, sources) = workload::split_off_drivers(&options.workloads)?;
+    for source in sources.into_iter().filter(|name| *name != SURVIVAL) {
         let count = tables.len();
         tables.extend(profile.block.iter().filter(|table| table.workload == *source).cloned());
         if tables.len() == count {
@@ -388,9 +408,9 @@ fn workloads(profile: &Profile, options: &RunOptions) -> Result<Vec<Workload>, S
     let load = |table: &BlockTable| {
         let only = Entry::of_table(&table.only, &place);
         let of_profile = Entry::of_table(&table.overrides, &place);
-        workload::load(&table.workload, &Changes { only, of_profile, of_user: of_user.clone() })
+        workload::load_with(&table.workload, &drivers, &Changes { only, of_profile, of_user: of_user.clone() })
     };
-    tables.iter().map(load).collect()
+    Ok(tables.iter().map(load).collect::<Result<Vec<_>, _>>()?.concat())
 }
 
 /// Returns the crash tests that the profile or the command line asks for.
@@ -403,7 +423,7 @@ fn survival_subjects(profile: &Profile, options: &RunOptions) -> Result<Vec<surv
         None if is_asked => profile::find("reference")?.survival,
         table => table.clone(),
     };
-    Ok(table.map(|table| survival::rounds(&table, &options.systems)).unwrap_or_default())
+    Ok(table.map_or_default(|table| survival::rounds(&table, &options.systems)))
 }
 
 /// Removes `raw` rows that are not needed. The embedded one runs before and after the block anyway, and the networked

@@ -8,12 +8,15 @@ use serde_json::{Map, Value};
 use walrus_drivers::{Ceiling, Deployment, registry};
 
 /// The keywords of which a row's variant consists.
-pub const VARIANT_WORDS: [&str; 14] = [
+pub const VARIANT_WORDS: [&str; 17] = [
     "tuned",
     "vanilla",
     "light",
     "idempotent",
     "session",
+    "pipelined",
+    "wide",
+    "c1",
     "put",
     "append",
     "direct",
@@ -25,12 +28,13 @@ pub const VARIANT_WORDS: [&str; 14] = [
     "mmap",
 ];
 
-const TEXTS: [(&str, &str); 5] = [
+const TEXTS: [(&str, &str); 6] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("quick", include_str!("../../profiles/quick.toml")),
     ("reference", include_str!("../../profiles/reference.toml")),
     ("design", include_str!("../../profiles/design.toml")),
     ("baseline", include_str!("../../profiles/baseline.toml")),
+    ("hosts", include_str!("../../profiles/hosts.toml")),
 ];
 
 /// The contents of a profile file.
@@ -83,6 +87,9 @@ pub struct BlockTable {
     /// Selects the cases that have one of the given values for each of these keys.
     #[serde(default)]
     pub only: Map<String, Value>,
+    /// Whether its cases run without their zones where the machine cannot model those, instead of being skipped.
+    #[serde(default)]
+    pub zones_optional: bool,
     /// Any keys of a workload file. They replace the workload's own.
     #[serde(flatten)]
     pub overrides: Map<String, Value>,

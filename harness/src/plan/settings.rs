@@ -52,7 +52,8 @@ fn apply_overrides(mut table: toml::Table, variant: &[String]) -> toml::Table {
         }
     }
     // Drop the subtables for other variants.
-    let of_load = ["cluster", "read", "survival", "compaction", "tiered", "queue", "single", "throttled", "limited"];
+    let of_load =
+        ["cluster", "read", "survival", "compaction", "tiered", "queue", "single", "throttled", "limited", "hosts"];
     for word in VARIANT_WORDS.into_iter().chain(of_load) {
         if table.get(word).is_some_and(toml::Value::is_table) {
             table.remove(word);

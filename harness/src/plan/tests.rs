@@ -209,6 +209,7 @@ fn the_optional_workloads_are_in_the_reference_run_but_not_in_the_default_one() 
         ("queue", 4),
         ("sustained", 2),
         ("failover", 2),
+        ("typical-tiered", 1),
         ("transactions-slow-fsync", 1),
         ("record-sizes", 5),
         ("offered-rates", 6),

@@ -24,6 +24,8 @@ pub struct Difference {
     /// System and variant.
     pub system: String,
     pub measure: Measure,
+    /// Says how long a round lasted.
+    pub length: String,
     /// Median of the first run.
     pub before: f64,
     /// Median of the second run.
@@ -81,6 +83,7 @@ fn differences(before: &RowGroup<'_>, after: &RowGroup<'_>) -> Vec<Difference> {
             work: labels::case_name(key) + what,
             system: labels::row_name(key),
             measure,
+            length: view::length(&[&old_rounds, &new_rounds]),
             before: old.spread.median,
             after: new.spread.median,
             ratio: Ratio::of(&new, &old, measure.better())?,
@@ -155,7 +158,13 @@ pub fn table(comparison: &Comparison) -> String {
     let mut rows = vec![["case", "system", "before", "after", "after ÷ before"].map(str::to_owned).to_vec()];
     for row in &comparison.rows {
         let [before, after] = [row.before, row.after].map(|value| row.measure.format(value));
-        rows.push(vec![row.work.clone(), row.system.clone(), before, after, row.ratio.to_string()]);
+        rows.push(vec![
+            format!("{}, {}", row.work, row.length),
+            row.system.clone(),
+            before,
+            after,
+            row.ratio.to_string(),
+        ]);
     }
     text.push_str(&text::aligned(&rows));
     for (which, names) in [("first", &comparison.only_before), ("second", &comparison.only_after)] {

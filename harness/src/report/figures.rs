@@ -10,11 +10,10 @@ use super::{design, hosts};
 use crate::chart::overview::{Overview, Row};
 use crate::chart::{Bar, Figure, Plot, Section, Series, Strip};
 use crate::results::case::Kind;
-use crate::results::csv::ThroughputRow;
+use crate::results::csv::{SummaryRow, ThroughputRow};
 use crate::results::measure::Measure;
 use crate::results::stats::Better;
-use crate::results::units::{seconds, thousands};
-use crate::results::verdict::Ratio;
+use crate::results::units::thousands;
 use crate::results::{RowGroup, RowKey, labels};
 
 /// The charts of a run, by tab.
@@ -33,7 +32,7 @@ pub struct Figures {
 
 impl Figures {
     pub fn of(view: &View<'_>) -> Self {
-        let answers = design::answers(view).into_iter().map(|answer| answer.figure).collect();
+        let answers = design::answers(view).into_iter().flat_map(|answer| answer.figures).collect();
         let mut all = Self { answers, first: first(view), ..Self::default() };
         for sweep in Sweep::all(view) {
             for (index, measure) in sweep.measures().into_iter().enumerate() {
@@ -59,7 +58,9 @@ impl Figures {
                 }
                 all.tab(measure, is_first).extend(figure(view, case, &groups, measure).map(|figure| match measure {
                     Measure::P99Us => with_percentiles(figure, view, case),
-                    _ if is_first && case.case.kind.is_throttled() => with_traffic(figure, view, case),
+                    _ if is_first && case.case.kind.is_throttled() && case.case.has_hosts() => {
+                        with_traffic(figure, view, case)
+                    }
                     _ if is_first => with_timeline(figure, view, case),
                     _ => figure,
                 }));
@@ -86,7 +87,8 @@ impl Figures {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Figure> {
-        let tabs = [&self.sweeps, &self.throughput, &self.latency, &self.cost, &self.failures];
+        // Costs come last, so that a failover opens with its time without writes.
+        let tabs = [&self.sweeps, &self.throughput, &self.latency, &self.failures, &self.cost];
         self.answers.iter().chain(&self.first).chain(tabs.into_iter().flatten())
     }
 }
@@ -110,9 +112,9 @@ pub fn first(view: &View<'_>) -> Option<Figure> {
     });
     let mut figure = figure(view, case, &groups, Measure::RecordsPerS)?;
     figure.title = "Writes per second".to_owned();
-    let replicas: String = labels::conditions(&case.case).map(|(_, words)| format!(", {words}")).collect();
     let about = "A burst that fits in the page cache. Every acknowledged record was read back.";
-    figure.subtitle = format!("{about}\n{}{replicas}. {}", labels::load(&case.case, ""), marks(&groups));
+    figure.subtitle =
+        format!("{about}\n{}, {}. {}", labels::load(&case.case, ""), view::extent(&groups), marks(&groups));
     figure.subtitle += &notes(&groups, Measure::RecordsPerS);
     Some(figure)
 }
@@ -179,15 +181,14 @@ fn figure(view: &View<'_>, case: &RowKey, groups: &[&RowGroup<'_>], measure: Mea
     let sections = groups.chunk_by(|a, b| client(a) == client(b));
     let sections: Vec<Section> = sections.filter_map(|part| section(view, part, client(part[0]), measure)).collect();
     groups.retain(|group| client(group).is_some());
-    let length = groups.iter().map(|group| group.rows[0].duration_s.round()).fold(0.0, f64::max);
-    let length = if case.case.kind.has_rate() { format!(", for {}", seconds(length)) } else { String::new() };
+    let extent = view::extent(&groups);
     let better = if measure.better() == Better::Higher { "Higher" } else { "Lower" };
     let about = &case.case.about;
     let load = labels::load(&groups.first()?.key.case, "");
     let rounds = marks(&groups);
     (!sections.is_empty()).then(|| Figure {
         title: view::title(case, measure),
-        subtitle: format!("{about}\n{load}{length}. {rounds} {better} is better.").trim().to_owned()
+        subtitle: format!("{about}\n{load}, {extent}. {rounds} {better} is better.").trim().to_owned()
             + &notes(&groups, measure),
         sections,
         tick: Some(measure.tick()),
@@ -211,10 +212,8 @@ fn section(view: &View<'_>, groups: &[&RowGroup<'_>], client: Option<Client>, me
     let first = name(groups[0]);
     let like = || groups.iter().copied().filter(|other| view.is_like(&groups[0].key, &other.key));
     let ratio = like().map(name).find(|other| *other != first).and_then(|second| {
-        let read = |system: &str| {
-            view::read(view::representative(like().filter(|group| name(group) == system), measure)?, measure)
-        };
-        Some((format!("{first} ÷ {second}"), Ratio::of(&read(&first)?, &read(&second)?, measure.better())?))
+        let best = |system: &str| view::representative(like().filter(|group| name(group) == system), measure);
+        Some((format!("{first} ÷ {second}"), view::ratio([best(&first)?, best(&second)?], measure)?))
     });
     let is_shared = groups.iter().any(|group| name(group) != first);
     let title = match client {
@@ -298,14 +297,25 @@ fn gap_start(points: &[(f64, f64)], ramp_s: f64, gap_s: f64, usual_rate: f64) ->
     Some(points[deepest - before].0 - interval_s)
 }
 
+/// Adds the latency over the percentile. Each point is a median of the rounds, like the figures beside the bars.
 fn with_percentiles(mut figure: Figure, view: &View<'_>, case: &RowKey) -> Figure {
+    let samples = |row: &SummaryRow| view.results.latency.get(&row.run_id).filter(|_| row.is_valid());
     let curve = |group: &RowGroup<'_>| {
-        let row = Some(group.typical(Measure::P99Us)).filter(|row| row.is_valid())?;
-        let rows = view.results.latency.get(&row.run_id)?.iter().filter(|row| (50.0..=99.91).contains(&row.percentile));
-        let points: Vec<(f64, f64)> = rows.map(|row| (row.percentile, row.latency_us.max(1.0))).collect();
+        let point = |percentile: f64| {
+            let latency_us = |row: &SummaryRow| {
+                Some(samples(row)?.iter().find(|sample| sample.percentile.total_cmp(&percentile).is_eq())?.latency_us)
+            };
+            Some((percentile, group.spread(latency_us)?.median.max(1.0)))
+        };
+        let percentiles = group.rows.iter().find_map(|row| samples(row))?.iter().map(|sample| sample.percentile);
+        let points: Vec<(f64, f64)> =
+            percentiles.filter(|percentile| (50.0..=99.91).contains(percentile)).filter_map(point).collect();
         (points.len() > 1).then(|| series(view, &group.key, points))
     };
     let curves: Vec<Series> = view.systems(case).into_iter().filter_map(curve).collect();
-    figure.plot = (!curves.is_empty()).then_some(Plot::Percentiles(curves));
+    if !curves.is_empty() {
+        figure.subtitle += "\nThe curves show each percentile's median over the runs.";
+        figure.plot = Some(Plot::Percentiles(curves));
+    }
     figure
 }

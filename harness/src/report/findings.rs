@@ -4,17 +4,19 @@
 
 use std::cmp::Ordering;
 
-use super::line::Line;
+use walrus_drivers::Deployment;
+
+use super::line::{self, Line};
 use super::scorecard::Scorecard;
 use super::sweep::Sweep;
 use super::view::View;
-use super::{design, hosts};
+use super::{design, hosts, provenance, zones};
 use crate::results::csv::Twin;
 use crate::results::flags::Flag;
 use crate::results::labels::{self, count};
 use crate::results::stats::Spread;
 use crate::results::verdict::Verdict;
-use crate::results::{Results, RowGroup, RowKey};
+use crate::results::{BUSY_WARNING, Results, RowGroup, RowKey};
 
 /// The number of wins that the summary names.
 const WINS_NAMED: usize = 3;
@@ -25,10 +27,10 @@ const NOTABLE_FACTOR: f64 = 1.05;
 /// Less stolen CPU time than this percentage is not worth a mention.
 const STEAL_MENTIONED_PCT: f64 = 2.0;
 
-/// Returns the paragraphs of the summary: where the first column wins most, where it loses, the same for the embedded
-/// systems, the rates that they hold, the memory limits that they survive, and what is odd about the machine. For a
-/// system against itself, the number of verdicts replaces the wins and losses, and so do the answers in a run that only
-/// has questions.
+/// Returns the paragraphs of the summary: where the first column wins most, where it loses, what was not compared, the
+/// same for the embedded systems, whether nothing was replicated, the rates that the systems hold, the memory limits
+/// that they survive, and what is odd about the machine. For a system against itself, the number of verdicts replaces
+/// the wins and losses, and so do the answers in a run that only has questions.
 pub fn sentences(view: &View<'_>, card: &Scorecard) -> Vec<String> {
     let mut sentences: Vec<String> = design::answers(view).into_iter().map(|answer| answer.sentence).collect();
     sentences.extend(match view.twin {
@@ -36,6 +38,12 @@ pub fn sentences(view: &View<'_>, card: &Scorecard) -> Vec<String> {
         Some(Twin::Control) => vec![false_verdicts(view, card)],
         _ => [comparison(card, WINS_NAMED), comparison(&Scorecard::of_embedded(view), 1)].concat(),
     });
+
+    let brokers = || view.groups.iter().filter(|group| group.key.deployment == Deployment::Networked);
+    let measured = || brokers().filter(|group| group.rows[0].is_valid());
+    if measured().next().is_some() && measured().all(|group| group.key.case.replicas <= 1) {
+        sentences.push("This run has no replicated case: every speed is that of a single copy.".to_owned());
+    }
 
     let sweeps = Sweep::all(view);
     for sweep in sweeps.iter().filter(|sweep| sweep.is_featured) {
@@ -45,6 +53,7 @@ pub fn sentences(view: &View<'_>, card: &Scorecard) -> Vec<String> {
     for sweep in &sweeps {
         sentences.extend(sweep.limits_survived(view).iter().map(|sentence| format!("{}: {sentence}", sweep.name())));
     }
+    sentences.extend(zones::costs(view));
     sentences.push(machine(view.results));
     sentences
 }
@@ -62,7 +71,8 @@ fn false_verdicts(view: &View<'_>, card: &Scorecard) -> String {
     )
 }
 
-/// Returns a sentence for each of the largest wins, and for the largest loss of each category.
+/// Returns a sentence for each of the largest wins, and for the largest loss of each category. The last
+/// paragraph says what was not compared, so that finding no loss is not taken for more than it is.
 fn comparison(card: &Scorecard, wins_named: usize) -> Vec<String> {
     let Some(main) = card.compared().next() else { return Vec::new() };
     let [first, second] = [0, 1].map(|column| &card.columns[column].name);
@@ -78,15 +88,30 @@ fn comparison(card: &Scorecard, wins_named: usize) -> Vec<String> {
     let losses = largest_by_category(&with_lead(card, Ordering::Less));
 
     let mut sentences: Vec<String> = wins.iter().chain(&losses).map(|line| sentence(first, second, line)).collect();
-    match (wins.is_empty(), losses.is_empty()) {
-        (true, true) => {
-            let values = format!("{} against {}", main.brief(0), main.brief(1));
-            sentences
-                .push(format!("No difference between {first} and {second} was found in “{}”: {values}.", main.label));
+    let comparisons = count(card.lines.iter().filter(|line| line.ratio.is_some()).count(), "comparison");
+    if wins.is_empty() && !losses.is_empty() {
+        sentences.insert(0, format!("{first} was not found better than {second} in {comparisons}."));
+    }
+
+    let mut last = Vec::new();
+    if losses.is_empty() {
+        last.push(if wins.is_empty() && main.ratio.is_some() {
+            format!("No difference between {first} and {second} was found in {}.", with_values(main))
+        } else {
+            format!("{first} was not found worse than {second} in {comparisons}.")
+        });
+        let failed = card.compared().filter(|line| !line.has_values()).count();
+        if failed > 0 {
+            last.push(format!("In {}, a system failed.", count(failed, "more line")));
         }
-        (true, false) => sentences.insert(0, format!("{first} was not found better than {second} in anything.")),
-        (false, true) => sentences.push(format!("{first} was not found worse than {second} in anything.")),
-        (false, false) => {}
+    }
+
+    let not_compared = card.not_compared();
+    if !not_compared.is_empty() {
+        last.push(format!("Not compared with {second}: {}.", not_compared.join("; ")));
+    }
+    if !last.is_empty() {
+        sentences.push(last.join(" "));
     }
     sentences
 }
@@ -106,12 +131,12 @@ fn sentence(first: &str, second: &str, line: &Line) -> String {
     let caution = if line.verdict().is_none() { ", without a verdict" } else { "" };
     // Sizes can differ a hundredfold because of a setting, which would mislead without the note.
     let note = if line.is_size() && !line.note.is_empty() { format!(" {}.", line.note) } else { String::new() };
-    format!(
-        "{first} is {relation} {second} in “{}”: {} against {}{caution}.{note}",
-        line.label,
-        line.brief(0),
-        line.brief(1)
-    )
+    format!("{first} is {relation} {second} in {}{caution}.{note}", with_values(line))
+}
+
+/// Quotes a line: `“Burst writes”: 1.4 M/s against 887 k/s (1 node, 1 replica, for 0.5 to 0.8 s)`.
+fn with_values(line: &Line) -> String {
+    format!("“{}”: {} against {} ({})", line.label, line.brief(0), line.brief(1), line.extent)
 }
 
 /// Returns the largest line of each category, preferably one with a verdict.
@@ -128,10 +153,16 @@ fn largest_by_category<'l>(lines: &[&'l Line]) -> Vec<&'l Line> {
 
 fn machine(results: &Results) -> String {
     let machine = &results.env["machine"];
-    let has_local_broker = results.rows.iter().any(|row| row.cpu_s_per_million_server.is_some());
+    let has_local_broker =
+        !results.is_on_hosts() && results.rows.iter().any(|row| row.cpu_s_per_million_server.is_some());
     let shared_cores = machine["cores"].as_u64().filter(|_| has_local_broker && machine["pinned"].is_null());
     let steal_pct = Spread::of(&results.rows.iter().filter_map(|row| row.steal_pct).collect::<Vec<_>>());
+    let warnings = provenance::warnings(&results.env);
     let oddities = [
+        warnings
+            .iter()
+            .any(|words| words.starts_with(BUSY_WARNING))
+            .then(|| "other programs kept the CPU busy".to_owned()),
         shared_cores.map(|cores| format!("clients and brokers share {}", count(cores, "core"))),
         (machine["freed_memory"]["is_slow"] == true).then(|| "freed memory is slow".to_owned()),
         steal_pct.filter(|pct| pct.max > STEAL_MENTIONED_PCT).map(|pct| {
@@ -139,10 +170,11 @@ fn machine(results: &Results) -> String {
         }),
     ];
     let oddities: Vec<String> = oddities.into_iter().flatten().collect();
-    if oddities.is_empty() {
-        return "Nothing unusual was noticed about this machine.".to_owned();
+    match (&oddities[..], warnings.len()) {
+        ([], 0) => "Nothing unusual was noticed about this machine.".to_owned(),
+        ([], warnings) => format!("The run has {}, which the report lists.", count(warnings, "warning")),
+        _ => format!("On this machine, {}.", list(&oddities)),
     }
-    format!("On this machine, {}.", list(&oddities))
 }
 
 /// Returns one sentence for each kind of bias in the scorecard, which names the systems and the cases that have it.
@@ -156,7 +188,10 @@ pub fn caveats(view: &View<'_>, card: &Scorecard) -> Vec<String> {
         (!keys.is_empty()).then(|| format!("{words}: {}.", places(&keys)))
     };
     let all = [
-        view.cases.iter().any(|key| key.case.has_hosts()).then(|| hosts::MODEL.to_owned()),
+        view.cases
+            .iter()
+            .any(|key| key.case.has_hosts() && !key.case.kind.is_of_size())
+            .then(|| hosts::MODEL.to_owned()),
         caveat("Possibly still warming up, so it may do better", &|group| {
             gaining.contains(&&group.key) || group.mostly(|row| row.flags.has(Flag::NotWarm))
         }),
@@ -166,8 +201,14 @@ pub fn caveats(view: &View<'_>, card: &Scorecard) -> Vec<String> {
         caveat("The client was the bottleneck, so the broker may be faster", &|group| {
             group.mostly(|row| row.flags.has(Flag::ClientBound))
         }),
+        caveat("The load could not be divided among all client hosts, and came from fewer", &|group| {
+            group.mostly(|row| row.flags.has(Flag::FewerClients))
+        }),
         caveat("The CPU may have been the limit, and not the disks or links", &|group| {
             group.mostly(|row| row.flags.has(Flag::CpuBound))
+        }),
+        caveat("A round trip between zones was over 15% longer than the case asks for, or shorter", &|group| {
+            group.mostly(|row| row.flags.has(Flag::WrongRoundTrip))
         }),
         caveat("The run ended before the reassignment did", &|group| {
             group.mostly(|row| row.flags.has(Flag::Reassigning))
@@ -194,17 +235,20 @@ fn gaining_row(line: &Line) -> Option<&RowKey> {
     }
 }
 
-/// Names the cases of each system: `Walrus in “Burst writes”; Kafka in read and typical`.
+/// Names the cases of each system and client: `Walrus (librdkafka) in “Burst writes”; Kafka (light client) in 4 cases
+/// of read and typical`. A case has a line for each client, and a caveat may apply to only one of them.
 fn places(keys: &[&RowKey]) -> String {
-    let of_system = |name: &str| {
-        let own = || keys.iter().filter(|key| labels::column_name(key) == name);
-        let mut cases = distinct(own().map(|key| format!("“{}”", labels::case_name(key))));
-        if cases.len() > CASES_NAMED {
-            cases = distinct(own().map(|key| key.workload.clone()));
+    let name_of = |key: &RowKey| format!("{} ({})", labels::column_name(key), line::client_name(key));
+    let of_row = |name: String| {
+        let own = || keys.iter().filter(|key| name_of(key) == name);
+        let cases = distinct(own().map(|key| format!("“{}”", labels::case_name(key))));
+        if cases.len() <= CASES_NAMED {
+            return format!("{name} in {}", list(&cases));
         }
-        format!("{name} in {}", list(&cases))
+        let workloads = distinct(own().map(|key| key.workload.clone()));
+        format!("{name} in {} cases of {}", cases.len(), list(&workloads))
     };
-    distinct(keys.iter().map(|key| of_system(labels::column_name(key)))).join("; ")
+    distinct(keys.iter().map(|key| of_row(name_of(key)))).join("; ")
 }
 
 fn distinct(items: impl Iterator<Item = String>) -> Vec<String> {

@@ -38,7 +38,7 @@ pub fn panel(view: &View<'_>, key: &RowKey) -> Option<Panel> {
         let events = view.results.events.get(&row.run_id).into_iter().flatten();
         Some(Lanes {
             result: bar(view, &group.key, reading),
-            nodes: view.results.nodes.get(&row.run_id).map(|samples| lanes(case, samples)).unwrap_or_default(),
+            nodes: view.results.nodes.get(&row.run_id).map_or_default(|samples| lanes(case, samples)),
             events_s: events.map(|event| event.t_ms as f64 / 1e3).collect(),
         })
     };
@@ -96,12 +96,11 @@ fn remarks(results: &Results, row: &SummaryRow) -> String {
     let joined_s = results.time_of(row, Happened::Joined);
     let settled = joined_s.and_then(|joined_s| mb_per_s_from(results, row, joined_s + SETTLING_S));
     let reassigned_s = results.time_of(row, Happened::Reassigned).zip(joined_s).map(|(end_s, start_s)| end_s - start_s);
-    let pause_ms = row.gap_ms.filter(|_| row.case.has_producer_per_partition());
     let has_stopped = row.case.kind == Kind::Fill && row.rejected_records > 0;
 
     let remarks = [
         has_stopped.then(|| "took no more".to_owned()),
-        pause_ms.filter(|_| !has_stopped).map(|ms| format!("longest pause {}", seconds(ms / 1e3))),
+        row.gap_ms.map(|ms| format!("longest gap {}", seconds(ms / 1e3))),
         settled.map(|rate| format!("{} MB/s from {SETTLING_S} s after the join", thousands(rate))),
         reassigned_s.map(|length_s| format!("reassigned in {length_s:.0} s")),
         row.flags.has(Flag::Reassigning).then(|| "still reassigning".to_owned()),

@@ -4,7 +4,7 @@
 //! `plotters` escapes, are inserted verbatim. Rows end with a newline, which keeps the diffs of committed pages
 //! readable.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::line::Line;
 use super::scorecard::Scorecard;
@@ -19,7 +19,7 @@ use crate::results::stats::Better;
 use crate::results::verdict::Ratio;
 
 /// Renders a self-contained page.
-pub fn document(title: &str, main: &Markup) -> String {
+pub fn document(title: &str, main: &Html) -> String {
     let page = html! {
         (DOCTYPE) "\n"
         html lang="en" {
@@ -27,7 +27,7 @@ pub fn document(title: &str, main: &Markup) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width,initial-scale=1";
                 title { (title) }
-                style { "\n" (PreEscaped(chart::style_sheet())) (PreEscaped(include_str!("style.css"))) }
+                style { "\n" (Html::from_already_escaped(chart::style_sheet())) (Html::from_already_escaped_const(include_str!("style.css"))) }
             }
             body { main { (main) } }
         }
@@ -38,7 +38,7 @@ pub fn document(title: &str, main: &Markup) -> String {
 
 /// Renders a table that scrolls horizontally if the window is too narrow for it. A heading that starts with `#` marks a
 /// numeric column.
-pub fn table(label: &str, heads: &[&str], rows: &[Vec<String>]) -> Markup {
+pub fn table(label: &str, heads: &[&str], rows: &[Vec<String>]) -> Html {
     let class = |head: &str| head.starts_with('#').then_some("number");
     html! {
         div.card.scroll tabindex="0" role="region" aria-label=(label) { table.plain {
@@ -52,8 +52,9 @@ pub fn table(label: &str, heads: &[&str], rows: &[Vec<String>]) -> Markup {
     }
 }
 
-/// Renders the result of a run: the sentences, the chart of everything, the caveats, `figures` and the scorecard.
-pub fn result(view: &View<'_>, card: &Scorecard, figures: &[&Figure]) -> Markup {
+/// Renders the result of a run: the sentences, the chart of everything, the caveats, the figures and the scorecard.
+/// The figures of `more` take a click.
+pub fn result(view: &View<'_>, card: &Scorecard, shown: &[&Figure], more: &[&Figure]) -> Html {
     let (main, others) = card.split();
     html! {
         div.lead { @for sentence in findings::sentences(view, card) { p { (sentence) } "\n" } }
@@ -66,7 +67,10 @@ pub fn result(view: &View<'_>, card: &Scorecard, figures: &[&Figure]) -> Markup 
             }
         }
         ul.caveats { @for caveat in findings::caveats(view, card) { li { (caveat) } "\n" } }
-        @for one in figures { (figure(one)) }
+        @for one in shown { (figure(one)) }
+        @if !more.is_empty() {
+            details { summary { (count(more.len(), "more chart")) } @for one in more { (figure(one)) } }
+        }
         @for Table { title, about, heads, rows } in super::tables(view) {
             h3 { (title) } p.muted { (about) } (table(title, heads, &rows))
         }
@@ -76,7 +80,7 @@ pub fn result(view: &View<'_>, card: &Scorecard, figures: &[&Figure]) -> Markup 
 }
 
 /// Renders scorecard lines that the reader can expand. The number of their losses is always visible.
-fn folded(others: &Scorecard, embedded: &Scorecard) -> Markup {
+fn folded(others: &Scorecard, embedded: &Scorecard) -> Html {
     let lines: Vec<&Line> = others.lines.iter().chain(&embedded.lines).collect();
     let losses = lines.iter().filter(|line| line.is_loss()).count();
     html! { @if !lines.is_empty() {
@@ -89,7 +93,7 @@ fn folded(others: &Scorecard, embedded: &Scorecard) -> Markup {
 }
 
 /// Renders a scorecard, with `heading` above its first column.
-pub fn scorecard(heading: &str, card: &Scorecard) -> Markup {
+pub fn scorecard(heading: &str, card: &Scorecard) -> Html {
     html! { @if !card.lines.is_empty() {
         div.card { table.score style={ "--columns:" (card.columns.len()) } {
             thead { tr {
@@ -102,7 +106,7 @@ pub fn scorecard(heading: &str, card: &Scorecard) -> Markup {
     } }
 }
 
-fn line(card: &Scorecard, line: &Line) -> Markup {
+fn line(card: &Scorecard, line: &Line) -> Html {
     let (arrow, better) =
         if line.better == Better::Higher { ("↑", "higher is better") } else { ("↓", "lower is better") };
     html! { tr {
@@ -122,14 +126,14 @@ fn line(card: &Scorecard, line: &Line) -> Markup {
     } }
 }
 
-fn reading(reading: &Reading) -> Markup {
+fn reading(reading: &Reading) -> Html {
     html! {
         b { (reading.text) }
         @if !reading.detail.is_empty() { " " small { (reading.detail) } }
     }
 }
 
-pub fn figure(figure: &Figure) -> Markup {
+pub fn figure(figure: &Figure) -> Html {
     html! { "\n" figure.card {
         figcaption { h3 { (figure.title) } p.muted { (figure.subtitle) } }
         @for section in &figure.sections {
@@ -145,7 +149,7 @@ pub fn figure(figure: &Figure) -> Markup {
     } }
 }
 
-fn bar(bar: &Bar, scale: f64) -> Markup {
+fn bar(bar: &Bar, scale: f64) -> Html {
     let spread = bar.reading.spread;
     let max = spread.max.clamp(f64::MIN_POSITIVE, scale);
     let [median, min] = [spread.median, spread.min].map(|value| value / max * 100.0);
@@ -161,7 +165,7 @@ fn bar(bar: &Bar, scale: f64) -> Markup {
     } }
 }
 
-fn ratio(ratio: &Ratio) -> Markup {
+fn ratio(ratio: &Ratio) -> Html {
     html! {
         b { (ratio.value_text()) } " " small { "(" (ratio.interval_text()) ")" }
         @if let Some(verdict) = ratio.verdict {

@@ -6,7 +6,6 @@ use super::view::{self, View};
 use crate::results::case::Kind;
 use crate::results::measure::{Measure, Reading};
 use crate::results::stats::Better;
-use crate::results::units::seconds;
 use crate::results::verdict::{Ratio, Verdict};
 use crate::results::{RowGroup, RowKey, labels};
 
@@ -24,6 +23,17 @@ pub enum Category {
 }
 
 impl Category {
+    pub const ALL: [Self; 8] = [
+        Self::Writes,
+        Self::Reads,
+        Self::Latency,
+        Self::Cost,
+        Self::Failures,
+        Self::Transactions,
+        Self::Queues,
+        Self::Compaction,
+    ];
+
     pub fn name(self) -> &'static str {
         match self {
             Self::Writes => "Writes",
@@ -42,16 +52,18 @@ impl Category {
 #[derive(Debug, Clone)]
 pub struct Line {
     pub label: String,
-    /// The conditions: client, load and rounds.
+    /// The conditions: client, cluster, load, length and rounds.
     pub about: String,
     /// The client that drove all systems, or nothing if they differ.
     pub client: String,
+    /// The nodes, the replicas and the length of a round. It is shown wherever the values are.
+    pub extent: String,
     /// What differs between the systems, such as a guarantee. It is shown wherever the label is, and may be empty.
     pub note: String,
     pub better: Better,
     /// One cell for each column. `None` if the system did not run.
     pub cells: Vec<Option<Reading>>,
-    /// The first column ÷ the second. `None` only if one of them failed or did not run.
+    /// The first column ÷ the second. `None` if one of them did not run, or if [`view::ratio`] has none.
     pub ratio: Option<Ratio>,
     /// The measure and the rows that the cells come from. `None` for the crash tests.
     pub source: Option<(Measure, Vec<RowKey>)>,
@@ -69,19 +81,18 @@ impl Line {
         let is_like = groups.iter().all(|group| view.is_like(&first.key, &group.key));
         let cells: Vec<Option<Reading>> = chosen.iter().map(|group| view::read((*group)?, measure)).collect();
 
-        let length = first.spread(|row| Some(row.duration_s)).map(|length| seconds(length.median.round()));
+        let cluster = view::cluster(&groups);
+        let others = labels::conditions(&case.case).map(|(_, words)| words).filter(|words| !cluster.contains(words));
         let conditions: Vec<String> =
-            labels::conditions(&case.case).map(|(_, words)| words).filter(|words| !label.contains(words)).collect();
+            cluster.iter().cloned().chain(others).filter(|words| !label.contains(words)).collect();
+        let cells_show_length = matches!(measure, Measure::RecordsPerS | Measure::UncompressedMbPerS);
         let client = if is_like { client_name(&first.key) } else { String::new() };
         let about = [
             // Several workloads can supply a main line at a fixed rate, and its label does not say which one did.
             (kind.is_end_to_end() && !label.starts_with(&labels::case_title(&case))).then(|| case.workload.clone()),
             is_like.then(|| client.clone()),
             Some(conditions.join(", ")).filter(|words| !words.is_empty()),
-            length.filter(|_| {
-                let shows_length = matches!(measure, Measure::RecordsPerS | Measure::UncompressedMbPerS);
-                !shows_length && kind != Kind::Compaction && first.rows[0].duration_s >= 1.0
-            }),
+            (!cells_show_length).then(|| view::length(&groups)),
             Some(view::rounds(&groups)),
         ];
 
@@ -90,13 +101,19 @@ impl Line {
             notes.push("the clients differ");
         }
 
+        let ratio = match chosen {
+            [Some(first), Some(second), ..] => view::ratio([first, second], measure),
+            _ => None,
+        };
+
         cells.iter().any(Option::is_some).then(|| Self {
             label: label.to_owned(),
             about: about.into_iter().flatten().collect::<Vec<_>>().join(", "),
             client,
+            extent: view::extent(&groups),
             note: notes.join("; "),
             better: measure.better(),
-            ratio: ratio(&cells, measure.better()),
+            ratio,
             cells,
             source: Some((measure, groups.iter().map(|group| group.key.clone()).collect())),
             is_main: false,
@@ -105,13 +122,18 @@ impl Line {
 
     /// Creates a line of the crash tests, in which lower is better.
     pub fn of_crashes(label: &str, about: &str, note: &str, cells: Vec<Option<Reading>>) -> Self {
+        let ratio = match &cells[..] {
+            [Some(first), Some(second), ..] => Ratio::of(first, second, Better::Lower),
+            _ => None,
+        };
         Self {
             label: label.into(),
             about: about.into(),
             client: "each system's own client".into(),
+            extent: "1 node, 1 replica".into(),
             note: note.into(),
             better: Better::Lower,
-            ratio: ratio(&cells, Better::Lower),
+            ratio,
             cells,
             source: None,
             is_main: true,
@@ -125,6 +147,11 @@ impl Line {
     /// Returns true if the first column is worse than the second, or behind it in too few runs for a verdict.
     pub fn is_loss(&self) -> bool {
         self.ratio.is_some_and(|ratio| ratio.lead().is_lt())
+    }
+
+    /// Returns true if the first two columns both have a value.
+    pub fn has_values(&self) -> bool {
+        matches!(&self.cells[..], [Some(first), Some(second), ..] if !first.is_failed() && !second.is_failed())
     }
 
     /// Returns true for a line about CPU time or space, as opposed to speed.
@@ -170,10 +197,11 @@ impl Line {
         if self.note.is_empty() { self.about.clone() } else { format!("{}; {}", self.about, self.note) }
     }
 
-    /// Returns what has to accompany the label where there is no room for the conditions: the client and the note.
+    /// Returns what has to accompany the label where there is no room for all conditions.
     pub fn remark(&self) -> String {
         let client = if self.label.contains(&self.client) { "" } else { &self.client };
-        [client, &self.note].into_iter().filter(|words| !words.is_empty()).collect::<Vec<_>>().join("; ")
+        let conditions = if client.is_empty() { self.extent.clone() } else { format!("{client}, {}", self.extent) };
+        [conditions.as_str(), &self.note].into_iter().filter(|words| !words.is_empty()).collect::<Vec<_>>().join("; ")
     }
 
     /// Formats the value of a column where space is short.
@@ -202,8 +230,4 @@ pub fn client_name(key: &RowKey) -> String {
     let client = labels::client_name(key.client);
     let is_special = key.client == Client::Own || key.has("idempotent") || key.has("vanilla");
     if is_special { format!("{client}, {}", labels::variant_name(key)) } else { client.to_owned() }
-}
-
-fn ratio(cells: &[Option<Reading>], better: Better) -> Option<Ratio> {
-    Ratio::of(cells.first()?.as_ref()?, cells.get(1)?.as_ref()?, better)
 }

@@ -1,6 +1,6 @@
 //! Generates `results/index.html`, which shows the scorecard and the first chart of every published run.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::html::{document, result};
 use super::scorecard::Scorecard;
@@ -29,14 +29,14 @@ fn id(run: &Results) -> String {
     run.dir.file_stem().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-fn section(run: &Results) -> Markup {
+fn section(run: &Results) -> Html {
     let view = View::of(run);
     let card = Scorecard::of(&view);
     html! { section id=(id(run)) {
         h2 { (card.title()) }
         p.muted { (super::machine_line(&view)) }
         p { @for (id, words) in super::notices(run) { span.badge.(id) { (words) } " " } }
-        (result(&view, &card, &Vec::from_iter(&figures::first(&view))))
+        (result(&view, &card, &Vec::from_iter(&figures::first(&view)), &[]))
         details { summary { "Versions and licences" } (provenance::systems(&run.env)) }
     } }
 }

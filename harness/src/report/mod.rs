@@ -17,12 +17,13 @@ mod machines;
 mod page;
 mod provenance;
 pub mod published;
-pub mod scale;
 mod scorecard;
 mod survival;
 mod sweep;
+mod testbed;
 mod text;
 mod view;
+mod zones;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -64,7 +65,7 @@ pub fn write(dir: &Path) -> Result<Vec<PathBuf>, ReportError> {
 /// Returns the first chart with bars for a terminal, or an empty string if the run has none.
 pub fn first_chart(dir: &Path) -> Result<String, ReportError> {
     let figures = Figures::of(&View::of(&Results::load(dir)?));
-    Ok(figures.iter().find(|figure| !figure.sections.is_empty()).map(text::bars).unwrap_or_default())
+    Ok(figures.iter().find(|figure| !figure.sections.is_empty()).map_or_default(text::bars))
 }
 
 /// Returns the text with which a run ends in the terminal.
@@ -134,7 +135,6 @@ fn summary(view: &View<'_>) -> String {
         Some(text::markdown(&card)),
         Some(text::markdown(&Scorecard::of_embedded(view))),
         card.ratio_name().map(|_| METHOD.to_owned()),
-        card.not_measured(),
         Some(problems.map(|problem| format!("- {problem}\n")).collect()),
         results.env["repeat"].as_str().map(|command| format!("To repeat this run: `{command}`")),
         Some(format!("The full report is [{PAGE_FILE}]({PAGE_FILE}).\n")),
@@ -146,13 +146,35 @@ fn summary(view: &View<'_>) -> String {
 
 /// Returns the further tables that the run has rows for.
 fn tables(view: &View<'_>) -> impl Iterator<Item = text::Table> {
-    [hosts::checks(view), design::micro(view.results)].into_iter().filter(|table| !table.rows.is_empty())
+    [
+        design::trials(view),
+        testbed::usage(view),
+        testbed::zones(view),
+        zones::traffic(view),
+        hosts::checks(view),
+        design::micro(view.results),
+    ]
+    .into_iter()
+    .filter(|table| !table.rows.is_empty())
 }
 
-/// Describes the machine and the run in one line.
+/// Describes the machine, the run and the Kafka that it started in one line.
 fn machine_line(view: &View<'_>) -> String {
-    let is_remote = view.results.rows.iter().any(|row| row.flags.has(Flag::External));
-    format!("{}{}", if is_remote { "Client: " } else { "" }, provenance::summary(&view.results.env))
+    let results = view.results;
+    let mut summary = provenance::summary(&results.env);
+    if results.is_on_hosts() {
+        summary = format!("Brokers: {} · Client: {summary}", testbed::brokers(&results.env));
+    }
+    if results.rows.iter().any(|row| row.flags.has(Flag::External)) {
+        return format!("Client: {summary}");
+    }
+
+    let systems = results.rows.iter().map(|row| &row.system).chain(results.survival.iter().map(|row| &row.system));
+    let has_kafka = systems.map(|system| labels::system_name(system)).any(|name| name == "Kafka");
+    match provenance::kafka_version(&results.env) {
+        Some(kafka) if has_kafka => format!("{summary} · {kafka}"),
+        _ => summary,
+    }
 }
 
 /// Returns what is wrong with the run as a whole, each with the id of the part of the page that has the details.

@@ -3,7 +3,7 @@
 //! The tabs are links to sections. The style sheet shows only the section that the URL points into, so the page needs
 //! no script.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use walrus_drivers::Client;
 
 use super::figures::Figures;
@@ -11,12 +11,15 @@ use super::html::{document, figure, result, scorecard, table};
 use super::scorecard::Scorecard;
 use super::view::View;
 use super::{provenance, survival};
-use crate::chart::Figure;
+use crate::chart::{Figure, Plot};
 use crate::results::csv::{self, SummaryRow};
 use crate::results::flags::Flags;
 use crate::results::measure::Measure;
 use crate::results::units::{human, human_us, seconds, three_digits};
 use crate::results::{ENV_FILE, Results, RowGroup, RowKey, labels};
+
+/// More main lines than this leave the overview no room for further charts.
+const LINES_BESIDE_CHARTS_MAX: usize = 12;
 
 /// Renders the page.
 pub fn page(view: &View<'_>, figures: &Figures) -> String {
@@ -38,7 +41,7 @@ pub fn page(view: &View<'_>, figures: &Figures) -> String {
         @for (id, name, content) in &tabs {
             "\n" section.tab id=(id) {
                 h2.unseen { (name) }
-                @if content.0.is_empty() { p { "This run has no results for this tab." } (skipped(results)) }
+                @if is_empty(content) { p { "This run has no results for this tab." } (skipped(results)) }
                 (content)
             }
         }
@@ -46,32 +49,41 @@ pub fn page(view: &View<'_>, figures: &Figures) -> String {
     document(&card.title(), &main)
 }
 
-fn overview(view: &View<'_>, card: &Scorecard, figures: &[&Figure]) -> Markup {
+fn overview(view: &View<'_>, card: &Scorecard, figures: &[&Figure]) -> Html {
+    // The curves come last, and their number grows with the workloads. A run that has nothing else shows its first one.
+    let first_curve = figures.iter().position(|one| matches!(one.plot, Some(Plot::Curves(_))));
+    let has_room = card.lines.iter().filter(|line| line.is_main).count() <= LINES_BESIDE_CHARTS_MAX;
+    let shown = if has_room { first_curve.map_or(figures.len(), |at| at.max(1)) } else { 0 };
+    let (shown, more) = figures.split_at(shown);
+
     html! {
         p { @for (id, words) in super::notices(view.results) { a.badge.(id) href={ "#" (id) } { (words) } " " } }
-        (result(view, card, figures))
+        (result(view, card, shown, more))
         p.muted {
             @if card.ratio_name().is_some() { (super::METHOD) " " }
             @if card.lines.iter().any(|line| line.about.contains(labels::client_name(Client::Light))) {
                 "Light client: the benchmark's own Kafka client, which needs less CPU than librdkafka. "
             }
-            (card.not_measured().unwrap_or_default())
         }
         @if let Some(command) = view.results.env["repeat"].as_str() { p.muted { "To repeat this run: " code { (command) } } }
     }
 }
 
-fn charts(figures: &[Figure]) -> Markup {
+fn is_empty(content: &Html) -> bool {
+    content.clone().into_string().is_empty()
+}
+
+fn charts(figures: &[Figure]) -> Html {
     html! { @for one in figures { (figure(one)) } }
 }
 
-fn cost(view: &View<'_>, figures: &[Figure]) -> Markup {
+fn cost(view: &View<'_>, figures: &[Figure]) -> Html {
     let mut cards = html! {
         (scorecard("Broker CPU", &Scorecard::of_all_cases(view, Measure::cpu)))
         (scorecard("Peak memory", &Scorecard::of_all_cases(view, |_| Measure::MemoryMb)))
         (charts(figures))
     };
-    if !cards.0.is_empty() {
+    if !is_empty(&cards) {
         cards = html! {
             p.muted {
                 "CPU is given in cores at a fixed rate, and in CPU time per record at full speed. The \
@@ -83,16 +95,17 @@ fn cost(view: &View<'_>, figures: &[Figure]) -> Markup {
     cards
 }
 
-fn skipped(results: &Results) -> Markup {
+fn skipped(results: &Results) -> Html {
     html! { ul { @for words in provenance::skipped(&results.env) { li { "Skipped " (words) } } } }
 }
 
-fn raw(results: &Results) -> Markup {
+fn raw(results: &Results) -> Html {
     let files = [
         csv::SUMMARY_FILE,
         csv::THROUGHPUT_FILE,
         csv::LATENCY_FILE,
         csv::NODES_FILE,
+        csv::HOSTS_FILE,
         csv::EVENTS_FILE,
         csv::MICRO_FILE,
         crate::results::survival::FILE,
@@ -118,7 +131,9 @@ fn raw(results: &Results) -> Markup {
         @if !provenance::skipped(&results.env).is_empty() { h3 #skipped { "Skipped workloads" } (skipped(results)) }
         @if !warnings.is_empty() { h3 #warnings { "Warnings" } ul { @for warning in &warnings { li { (warning) } } } }
         h3 #rows { "All verified rows" }
-        p.muted { "Medians of the rounds. results/README.md explains the flags, and the other columns of summary.csv." }
+        p.muted {
+            "Medians of the rounds. docs/benchmark-reference.md explains the flags, and the other columns of summary.csv."
+        }
         (all_rows(&groups))
         h3 { "Versions and settings" }
         (provenance::systems(&results.env))
@@ -148,7 +163,7 @@ const COLUMNS: [Column; 13] = [
     ("#Duplicates", |row| Some(row.duplicate_records as f64), human),
 ];
 
-fn all_rows(groups: &[RowGroup<'_>]) -> Markup {
+fn all_rows(groups: &[RowGroup<'_>]) -> Html {
     let cells = |group: &RowGroup<'_>| {
         let key = &group.key;
         let names = [labels::case_name(key), labels::row_name(key), group.rows.len().to_string()];

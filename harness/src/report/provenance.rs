@@ -2,14 +2,14 @@
 //!
 //! The page lists the whole file, so new fields appear without a change here.
 
-use maud::Markup;
+use maud::Html;
 use serde_json::Value;
 
 use super::html::table;
 use crate::results::labels::count;
 use crate::results::units::human_bytes;
 
-/// Describes the machine and the run in one line: `AMD EPYC, 2 cores, 23.5 GiB, ext4 · quick profile, 10 min · …`.
+/// Describes the machine and the run in one line: `AMD EPYC, 2 cores, 23.5 GiB, ext4, kernel 6.18 · quick profile · …`.
 pub fn summary(env: &Value) -> String {
     let text = |path: &str| env.pointer(path).and_then(Value::as_str).map(str::to_owned);
     let time = |name: &str| chrono::DateTime::parse_from_rfc3339(env[name].as_str()?).ok();
@@ -25,6 +25,7 @@ pub fn summary(env: &Value) -> String {
         env["machine"]["cores"].as_u64().map(|cores| count(cores, "core")),
         env["machine"]["memory_bytes"].as_f64().map(human_bytes),
         text("/filesystem/kind"),
+        text("/machine/kernel").map(|kernel| format!("kernel {kernel}")),
     ];
     let join = |parts: &[Option<String>], separator: &str| {
         let parts: Vec<&str> = parts.iter().flatten().map(String::as_str).collect();
@@ -37,6 +38,13 @@ pub fn summary(env: &Value) -> String {
         text("/git_revision").filter(|revision| !revision.contains(' ')).map(|revision| format!("revision {revision}")),
     ];
     join(&parts, " · ").unwrap_or_else(|| "unknown machine".to_owned())
+}
+
+/// Returns the version of the local Kafka broker: `Kafka 4.4.0 on Java 17.0.15`.
+pub fn kafka_version(env: &Value) -> Option<String> {
+    // The client's version follows the comma.
+    let broker = env["versions"]["kafka"].as_str()?.split(',').next()?;
+    Some(format!("Kafka {}", broker.trim_start_matches("Apache Kafka ")))
 }
 
 /// Returns the distinct entries of a list in `env.json`, over the run and all its resumptions.
@@ -71,7 +79,7 @@ pub fn warnings(env: &Value) -> Vec<String> {
 }
 
 /// Renders a table of each system's version and licence.
-pub fn systems(env: &Value) -> Markup {
+pub fn systems(env: &Value) -> Html {
     let warnings = warnings(env);
     let is_missing = |system: &str| warnings.iter().any(|words| words.starts_with(&format!("{system} is missing")));
     let row = |(system, version): (&String, &Value)| {

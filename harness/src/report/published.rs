@@ -27,7 +27,7 @@ const FORMAT: u64 = 3;
 /// The keys of `env.json` that a reader needs to judge a run.
 const WANTED: [&str; 6] = ["started_utc", "command_line", "machine", "filesystem", "versions", "settings"];
 /// Command-line options whose value is a local path or a private address.
-const PATHS: [&str; 6] = ["--workload", "--out", "--bench-dir", "--settings", "--baseline", "--bootstrap"];
+const PATHS: [&str; 7] = ["--workload", "--out", "--bench-dir", "--settings", "--baseline", "--bootstrap", "--hosts"];
 
 /// An error while publishing a run or validating a published one.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +100,7 @@ fn without_paths(mut env: Value) -> Value {
 /// Serializes a run with one row per line, which keeps diffs readable.
 fn text(env: &Value, rows: &[SummaryRow], crashes: &[SurvivalRow]) -> String {
     let rows: Vec<Map<String, Value>> = rows.iter().map(to_object).collect();
-    let columns: Vec<&String> = rows.first().map(|row| row.keys().collect()).unwrap_or_default();
+    let columns: Vec<&String> = rows.first().map_or_default(|row| row.keys().collect());
     let lines = rows.iter().map(|row| json!(columns.iter().map(|name| &row[*name]).collect::<Vec<_>>()).to_string());
     format!(
         "{{\n\"format\": {FORMAT},\n\"env\": {env:#},\n\"columns\": {},\n\"rows\": [\n{}\n],\n\"survival\": [\n{}\n]\n}}\n",
@@ -173,14 +173,14 @@ fn lacks_control(crashes: &[SurvivalRow]) -> bool {
 }
 
 /// Returns a problem for each system and node count of which no run was verified after SIGKILL. One run is
-/// enough, because a warm broker stays up between rows. A cluster that serves one run is exempt: its events are its
+/// enough, because a warm broker stays up between rows. A case that models a cluster is exempt: its events are its
 /// faults.
 fn never_killed(rows: &[SummaryRow]) -> Vec<String> {
     let mut killed = BTreeMap::new();
     let counted = rows.iter().filter(|row| {
         (row.is_valid() || row.is_disproved()) && row.ceiling.is_none() && !row.flags.has(Flag::External)
     });
-    for row in counted.filter(|row| !row.case.has_own_cluster()) {
+    for row in counted.filter(|row| row.case.ends_with_kill()) {
         // The rows of all Kafka clients can share a broker.
         let broker = (labels::system_name(&row.system), row.deployment, row.client == Client::Own);
         let entry = killed.entry((broker, row.case.nodes)).or_insert((row, false));

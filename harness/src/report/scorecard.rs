@@ -13,7 +13,7 @@ use std::collections::HashSet;
 
 use walrus_drivers::Deployment;
 
-use super::line::{self, Line};
+use super::line::{self, Category, Line};
 use super::survival;
 use super::view::{self, View};
 use crate::chart::Tone;
@@ -28,7 +28,11 @@ const COLUMNS_MAX: usize = 4;
 /// Up to this many lines, the overview has all of them.
 const OVERVIEW_LINES: usize = 20;
 /// The titles of the cases that can supply a line at a fixed rate, in order of preference.
-const FIXED_RATE: &[&str] = &["Typical workload", "Frequent rollovers", "Fixed rate"];
+const FIXED_RATE: &[&str] = &["Typical workload", "Frequent rollovers", "Fixed rate", "Typical on three nodes"];
+/// The same for the typical workload at full speed.
+const FULL_SPEED: &[&str] = &["Typical workload at full speed", "Typical on three nodes at full speed"];
+/// The workload whose charted measures are main lines too.
+const MAIN_WORKLOAD: &str = "typical-zones";
 /// The README shows this many losses in speed.
 const LOSSES_MAX: usize = 3;
 /// The README's first lines. They are fixed, so that a line stays when Walrus loses it.
@@ -49,7 +53,7 @@ const MAIN: [Source; 12] = [
     ("Burst writes", &["Burst writes"], Measure::RecordsPerS),
     ("Sustained writes", &["Sustained writes"], Measure::RecordsPerS),
     ("Writes with an fsync each", &["Writes with an fsync each"], Measure::RecordsPerS),
-    ("Typical workload at full speed", &["Typical workload at full speed"], Measure::RecordsPerS),
+    ("Typical workload at full speed", FULL_SPEED, Measure::RecordsPerS),
     ("Replicated burst", &["Replicated burst"], Measure::RecordsPerS),
     ("Reads from the page cache", &["Reads from the page cache"], Measure::RecordsPerS),
     ("Reads from the disk", &["Reads from the disk"], Measure::RecordsPerS),
@@ -139,7 +143,7 @@ impl Scorecard {
                 for line in self.lines_of(view, case, measure) {
                     let is_new = self.lines.iter().all(|known| known.source != line.source);
                     if is_new && (index < charted || adds_losses && line.is_loss()) {
-                        self.lines.push(line);
+                        self.lines.push(Line { is_main: index < charted && case.workload == MAIN_WORKLOAD, ..line });
                     }
                 }
             }
@@ -181,7 +185,8 @@ impl Scorecard {
 
     /// Returns the lines for the chart of the whole result and for the terminal, by category. Of a long run, these are
     /// the main lines, every line that is worse, and each workload's first main figure and largest loss. A run of one
-    /// workload shows the main figure of every case.
+    /// workload shows the main figure of every case. Peak memory hardly differs between cases, so it has no further
+    /// lines unless they are losses.
     #[must_use]
     pub fn overview(&self) -> Self {
         let is_main_figure =
@@ -196,7 +201,12 @@ impl Scorecard {
                 || line.verdict() == Some(Verdict::Worse)
                 || chosen.into_iter().flatten().any(|chosen| chosen.source == line.source)
         };
-        let mut lines: Vec<Line> = self.lines.iter().filter(is_shown).cloned().collect();
+        let repeats_memory = |line: &&Line| {
+            matches!(line.source, Some((Measure::MemoryMb, _)))
+                && !(line.is_main || line.is_loss() || is_main_figure(line))
+        };
+        let mut lines: Vec<Line> =
+            self.lines.iter().filter(is_shown).filter(|line| !repeats_memory(line)).cloned().collect();
         lines.sort_by_key(Line::category);
         Self { lines, ..Self::with_columns(self.columns.clone()) }
     }
@@ -282,11 +292,25 @@ impl Scorecard {
         if names.len() > 1 { names.join(" vs ") } else { format!("{} benchmark", names.first().unwrap_or(&"Walrus")) }
     }
 
-    /// Names the main lines that this run cannot supply. A run of other workloads was not meant to supply any.
-    pub fn not_measured(&self) -> Option<String> {
-        (!self.missing.is_empty() && self.lines.iter().any(|line| line.is_main)).then(|| {
-            format!("Not compared in this run: {}.", self.missing.join("; ").to_lowercase().replace("cpu", "CPU"))
-        })
+    /// Names the main lines and the categories in which the first two columns were not compared. A run of other
+    /// workloads was not meant to supply any main line, so it only names categories.
+    pub fn not_compared(&self) -> Vec<String> {
+        let is_absent =
+            |category: &Category| !self.lines.iter().any(|line| line.has_values() && line.category() == *category);
+        let mut categories: Vec<Category> = Category::ALL.into_iter().filter(is_absent).collect();
+
+        let mut names: Vec<&str> = Vec::new();
+        if self.lines.iter().any(|line| line.is_main) {
+            names.extend_from_slice(&self.missing);
+            names.extend(
+                self.lines.iter().filter(|line| line.is_main && !line.has_values()).map(|line| line.label.as_str()),
+            );
+            // The main lines cover the earlier categories.
+            categories.retain(|category| *category > Category::Failures);
+        }
+
+        let categories: Vec<&str> = categories.into_iter().map(Category::name).collect();
+        [names, categories].concat().into_iter().map(|name| name.to_lowercase().replace("cpu", "CPU")).collect()
     }
 }
 

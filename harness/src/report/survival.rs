@@ -1,6 +1,6 @@
 //! Presents the crash tests: three lines of the scorecard, a chart of the losses, and a table of all crashes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use walrus_drivers::Deployment;
 
 use super::html::table;
@@ -101,7 +101,7 @@ pub fn figure(view: &View<'_>) -> Option<Figure> {
 }
 
 /// Renders the table of all crashes.
-pub fn crashes(rows: &[SurvivalRow]) -> Markup {
+pub fn crashes(rows: &[SurvivalRow]) -> Html {
     let heads =
         ["System", "Settings", "Crash", "#After", "#Times", "#Writes lost", "#Records lost", "#Restart", "Outcome"];
     html! {

@@ -7,15 +7,13 @@ use super::figures::{marks, notes, series};
 use super::view::{self, View};
 use crate::chart::curve::{Curve, Curves};
 use crate::chart::{Figure, Plot};
+use crate::plan::search;
 use crate::results::case::Case;
 use crate::results::measure::Measure;
 use crate::results::parameters::{key_name, value_name};
 use crate::results::stats::Better;
-use crate::results::units::{exact, exact_bytes};
+use crate::results::units::{exact, exact_bytes, human_us};
 use crate::results::{RowGroup, RowKey, labels};
-
-/// A system holds a rate only if it achieves this share of it.
-const HELD_SHARE: f64 = 0.95;
 
 /// The most sweeps that open a report, and the points that one needs for that if the run has other workloads too.
 const FEATURED_MAX: usize = 3;
@@ -45,6 +43,8 @@ impl<'v> Sweep<'v> {
 
         let long =
             sweeps.iter_mut().filter(|sweep| view.has_one_workload() || sweep.points.len() >= FEATURED_POINTS_MIN);
+        // The answer to a question has its own curves.
+        let long = long.filter(|sweep| sweep.first().case.question.is_none());
         long.take(FEATURED_MAX).for_each(|sweep| sweep.is_featured = true);
         sweeps
     }
@@ -97,8 +97,9 @@ impl<'v> Sweep<'v> {
         let case = &self.first().case;
         let groups: Vec<&RowGroup<'_>> = rows.iter().flatten().flatten().copied().collect();
         let better = if measure.better() == Better::Higher { "Higher" } else { "Lower" };
+        let load = labels::load(case, &self.key);
         let mut subtitle =
-            format!("{}\n{}. {} {better} is better.", case.about, labels::load(case, &self.key), marks(&groups));
+            format!("{}\n{load}, {}. {} {better} is better.", case.about, view::extent(&groups), marks(&groups));
         subtitle += &notes(&groups, measure);
         if groups.iter().any(|group| !group.rows[0].is_valid()) {
             subtitle += "\nA point is missing where a row failed.";
@@ -150,19 +151,19 @@ impl<'v> Sweep<'v> {
     }
 
     fn is_of_rates(&self) -> bool {
-        self.key == "rate_per_s" && self.first().case.kind.is_end_to_end() && !self.first().case.kind.is_of_size()
+        self.key == "rate_per_s" && self.first().case.kind.is_steady() && !self.first().case.kind.is_of_size()
     }
 
     /// Returns a sentence for each row of a sweep of rates, with the highest rate that it holds. It must also hold all
     /// lower ones, because a system that fails at one rate and passes a higher one has not been shown to hold either.
     pub fn rates_held(&self, view: &View<'_>) -> Vec<String> {
         let p99_max_ms = self.first().case.p99_max_ms;
-        let rate_held = |group: Option<&RowGroup<'_>>| {
-            let group = group.filter(|group| group.rows[0].is_valid())?;
-            let offered = group.key.case.rate_per_s?;
-            let is_held = group.spread(|row| row.p99_us)?.median <= f64::from(p99_max_ms) * 1e3
-                && group.spread(|row| Some(row.records_per_s))?.median >= HELD_SHARE * offered as f64;
-            is_held.then_some(offered)
+        let rate_held = |group: Option<&RowGroup<'_>>| group.filter(|it| search::holds(&it.rows))?.key.case.rate_per_s;
+        // A search chose the rate, so the reader does not know which point of the curve to look at.
+        let latency = |group: &RowGroup<'_>| {
+            let [p50, p99] =
+                [group.spread(|row| row.p50_us)?, group.spread(|row| row.p99_us)?].map(|it| human_us(it.median));
+            group.key.case.search_rate.then(|| format!(" At that rate, its p50 is {p50} and its p99 {p99}."))
         };
 
         let sentence = |row: Vec<Option<&RowGroup<'_>>>| {
@@ -174,7 +175,8 @@ impl<'v> Sweep<'v> {
                 (Some(rate), Some(_)) => format!("holds {} records/s", exact(*rate)),
                 (None, _) => "does not hold the lowest rate".to_owned(),
             };
-            Some(format!("{name} {answer} with a p99 under {p99_max_ms} ms."))
+            let latency = row[..held.len()].last().and_then(|group| latency((*group)?)).unwrap_or_default();
+            Some(format!("{name} {answer} with a p99 under {p99_max_ms} ms.{latency}"))
         };
         if self.is_of_rates() { self.rows(view).into_iter().filter_map(sentence).collect() } else { Vec::new() }
     }

@@ -43,22 +43,30 @@ fn with_small(text: &str, small: &str) -> String {
     if small.is_empty() { text.to_owned() } else { format!("{text}<br><sub>{small}</sub>") }
 }
 
-/// Formats the scorecard for a terminal. The labels wrap in the width that the figures leave.
+/// Formats the scorecard for a terminal. The labels wrap in the width that the figures leave, and each line has its
+/// conditions below it.
 pub fn terminal(card: &Scorecard) -> String {
-    let label = |line: &Line| format!("{} ({})", line.label, line.remark()).replace(" ()", "").replace(") (", "; ");
-    let rows = rows(card, label, |line, column| Some(line.brief(column)));
+    let rows = rows(card, |line| line.label.clone(), |line, column| Some(line.brief(column)));
     let Some(heading) = rows.first() else { return String::new() };
     let figures: usize = (1..heading.len()).map(|column| column_width(&rows, column) + 2).sum();
     // Two columns are kept for the indentation of a label's further lines.
     let label_width = WIDTH.saturating_sub(figures + 2).max(LABEL_WIDTH_MIN);
-    let mut wrapped = Vec::new();
-    for mut row in rows {
+
+    let remarks = [String::new()].into_iter().chain(card.lines.iter().map(Line::remark));
+    let mut first_lines = Vec::new();
+    let mut further_lines = Vec::new();
+    for (mut row, remark) in rows.into_iter().zip(remarks) {
         let mut label = wrap(&row[0], label_width).into_iter();
         row[0] = label.next().unwrap_or_default();
-        wrapped.push(row);
-        wrapped.extend(label.map(|rest| vec![format!("  {rest}")]));
+        first_lines.push(row);
+        let further = label.chain(wrap(&remark, WIDTH - 2)).map(|words| format!("  {words}\n"));
+        further_lines.push(further.collect::<String>());
     }
-    aligned(&wrapped)
+    aligned(&first_lines)
+        .lines()
+        .zip(further_lines)
+        .flat_map(|(first, further)| [format!("{first}\n"), further])
+        .collect()
 }
 
 /// Wraps each text to the width of a terminal.

@@ -11,6 +11,7 @@ use walrus_worker::record::{Body, RecordBytes};
 
 use super::events::Events;
 pub use super::kind::Kind;
+use super::zones::{RoundTrips, Zone};
 
 /// Disk space for segments that are due for deletion. Kafka takes two seconds to delete one, or longer under load.
 const DELETION_DELAY_BYTES: u64 = 8_000_000_000;
@@ -51,6 +52,7 @@ pub enum Question {
     Raft,
     Leases,
     IoUring,
+    Distance,
 }
 
 /// A number with a fraction that can be part of a key.
@@ -96,6 +98,9 @@ pub struct Case {
     pub key_skew: Decimal,
     /// Each partition passes its share of the skew to the next one after this many records of its topic.
     pub skew_shift_records: Option<u64>,
+    /// A producer stays with a partition for this many bytes after compression.
+    #[serde(default)]
+    pub sticky_bytes: Option<u32>,
 
     pub topics: u32,
     /// Partitions per topic.
@@ -113,6 +118,9 @@ pub struct Case {
     pub producers: u32,
     /// Offered records per second over all producers.
     pub rate_per_s: Option<u64>,
+    /// Whether the rate is a step of a search for the highest one that each row holds.
+    #[serde(default)]
+    pub search_rate: bool,
     /// Maximum unacknowledged bytes per producer in a closed loop. With 0, a producer waits for each record.
     pub window_bytes: u64,
     /// Whether producers start from the system's `producer.*` settings, and not from the client's defaults.
@@ -138,6 +146,12 @@ pub struct Case {
     /// Members of each group.
     pub members: u32,
     pub assignor: Option<Assignor>,
+    /// Whether the members commit after each poll that returned records, instead of every second.
+    #[serde(default)]
+    pub commit_each_poll: bool,
+    /// The payload bytes by which each group falls behind before it catches up.
+    #[serde(default)]
+    pub lag_bytes: Option<u64>,
     /// Members of the share group.
     pub workers: Option<u32>,
     /// Records that each of them asks for at a time.
@@ -153,6 +167,20 @@ pub struct Case {
     pub link_bytes_per_s: Option<u64>,
     /// Limits the memory of each node, including its page cache.
     pub memory_bytes: Option<u64>,
+    /// The number of zones, which the nodes take in turn.
+    pub zones: Option<u32>,
+    /// The round trip between any two zones that `round_trips` does not name.
+    pub round_trip_ms: Option<Decimal>,
+    pub round_trips: Option<RoundTrips>,
+    /// The speed from each zone to each other one, and the percentage of packets that are lost on the way.
+    pub zone_bytes_per_s: Option<u64>,
+    pub zone_loss_pct: Option<Decimal>,
+    /// The zone of all clients, if it is not the first.
+    pub client_zone: Option<Zone>,
+    /// The zone in which leaders are preferred.
+    pub leader_zone: Option<Zone>,
+    /// The price of 10^9 bytes between zones, in any currency.
+    pub price_per_gb: Option<Decimal>,
     pub events: Option<Events>,
     /// Whether the controller has no replica of the only partition.
     #[serde(default)]
@@ -173,7 +201,7 @@ pub struct Case {
     pub backlog_records: Option<u64>,
     /// Whether each producer writes to every partition once before the clock starts.
     pub prime_partitions: bool,
-    /// Seconds at the start of a `capacity` case that are not measured. An open loop adds them to the profile's.
+    /// Seconds at the start of a `timed`, `capacity` or `idle` case that are not measured. An open loop adds them to the profile's.
     pub extra_warmup_s: u32,
     /// Whether all records are then read over the nodes' own links, and that is timed.
     #[serde(default)]
@@ -204,6 +232,7 @@ impl Default for Case {
             keys: None,
             key_skew: Decimal(0.0),
             skew_shift_records: None,
+            sticky_bytes: None,
 
             topics: 1,
             partitions: 1,
@@ -216,6 +245,7 @@ impl Default for Case {
 
             producers: 1,
             rate_per_s: None,
+            search_rate: false,
             window_bytes: 4 << 20,
             system_producer: true,
             latency_settings: false,
@@ -231,6 +261,8 @@ impl Default for Case {
             groups: 0,
             members: 1,
             assignor: None,
+            commit_each_poll: false,
+            lag_bytes: None,
             workers: None,
             poll_records: None,
 
@@ -239,6 +271,14 @@ impl Default for Case {
             disk_bytes: None,
             link_bytes_per_s: None,
             memory_bytes: None,
+            zones: None,
+            round_trip_ms: None,
+            round_trips: None,
+            zone_bytes_per_s: None,
+            zone_loss_pct: None,
+            client_zone: None,
+            leader_zone: None,
+            price_per_gb: None,
             events: None,
             dedicated_controller: false,
             tls: false,
@@ -278,6 +318,16 @@ impl Case {
         let sharing = u64::from(self.producers.div_ceil(self.topics));
         let shift_records = self.skew_shift_records.map(|records| records.div_ceil(sharing));
         Some(KeySkew { keys, exponent: self.key_skew.0, shift_records })
+    }
+
+    /// Returns the number of records for which a producer stays with a partition, if it does.
+    pub fn sticky_records(&self) -> Option<u64> {
+        Some((f64::from(self.sticky_bytes?) / self.stored_record_bytes()).ceil() as u64)
+    }
+
+    /// Returns the seconds in which the offered rate builds up the lag, if the case has one.
+    pub fn lag_s(&self) -> Option<f64> {
+        Some(self.lag_bytes? as f64 / self.record_bytes().mean() / self.rate_per_s? as f64)
     }
 
     /// Returns true if every batch is certain to shrink. librdkafka sends one that would not without its codec.
@@ -354,6 +404,7 @@ impl Case {
             ("groups", self.groups > 0),
             ("kind", self.usage() != Usage::Plain || self.kind == Kind::Backlog),
             ("tls", self.tls),
+            ("leader_zone", self.leader_zone.is_some()),
             ("idempotent", self.idempotent.is_some()),
             ("linger_ms", self.linger_ms.is_some()),
             ("batch_bytes", self.batch_bytes.is_some()),

@@ -6,13 +6,14 @@
 //!              throughput.csv    one row per 500 ms          ThroughputRow (at a fixed rate with events: 100 ms)
 //!              latency.csv       one row per percentile      LatencyRow
 //!              nodes.csv         one row per node and second NodeRow
+//!              hosts.csv         one row per run and host    HostRow
 //!              events.csv        one row per event           EventRow (events.rs)
 //!              survival.csv      one row per crash           SurvivalRow (survival.rs)
 //!              env.json          the machine and versions    provenance.rs
 //! ```
 //!
-//! `results/README.md` lists the columns. Rows are fsynced as they are written, so an interrupted run keeps its
-//! measurements.
+//! `docs/benchmark-reference.md` lists the columns. Rows are fsynced as they are written, so an interrupted run keeps
+//! its measurements.
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
@@ -96,6 +97,8 @@ pub struct SummaryRow {
     pub p99_us: Option<f64>,
     pub p999_us: Option<f64>,
     pub p9999_us: Option<f64>,
+    /// Median latency to the acknowledgement, if the case is end to end.
+    pub ack_p50_us: Option<f64>,
     /// 99th percentile on the quiet topic.
     pub quiet_p99_us: Option<f64>,
     /// 99th percentile of how late the load generator itself sent records.
@@ -107,6 +110,8 @@ pub struct SummaryRow {
     pub cpu_s_per_million_client: Option<f64>,
     /// CPU seconds of the server process per 10^6 records; empty for embedded systems.
     pub cpu_s_per_million_server: Option<f64>,
+    /// Cores that the servers of an `idle` case used without clients.
+    pub idle_cores: Option<f64>,
     /// Records that a share group accepted per CPU second of the broker.
     pub records_per_cpu_s: Option<f64>,
     /// MB that were compacted per CPU second of the broker.
@@ -145,6 +150,16 @@ pub struct SummaryRow {
     pub machine_cpu_pct: Option<f64>,
     /// Bytes that the nodes sent per payload byte of `read_back`.
     pub link_bytes_per_read_byte: Option<f64>,
+    /// Bytes of IP packets between zones during the load, per payload byte before compression.
+    pub zone_bytes_per_payload_byte: Option<f64>,
+    /// The part of them that came from a client or went to one.
+    pub zone_client_bytes_per_payload_byte: Option<f64>,
+    /// Bytes that the clients sent to any zone, per payload byte. It shows what compression and framing leave of one.
+    pub sent_bytes_per_payload_byte: Option<f64>,
+    /// Bytes per second between zones without any client. Measured in the first round of a case without events or a question.
+    pub zone_idle_bytes_per_s: Option<f64>,
+    /// The longest round trip between two zones, measured before the load.
+    pub measured_round_trip_ms: Option<f64>,
     /// Entries of the metadata's Raft log per 10^6 records, over the whole load.
     pub raft_entries_per_million: Option<f64>,
 
@@ -250,6 +265,28 @@ pub struct NodeRow {
     pub link_received_bytes: Option<u64>,
 }
 
+/// A row of `hosts.csv`: what one machine of `--hosts` has used in a run's measured time, by its kernel's counters. They
+/// include other programs.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct HostRow {
+    pub run_id: String,
+    /// `broker 1`, `client 1` and so on, in the order of the file.
+    pub host: String,
+    pub zone: Option<String>,
+    /// The percentage of all cores' time that was not idle.
+    pub cpu_pct: f64,
+    /// The most memory that was not available, so without most of the page cache.
+    pub peak_memory_mb: f64,
+    /// These are empty if no block device holds the directory.
+    pub disk_written_mb_per_s: Option<f64>,
+    pub disk_read_mb_per_s: Option<f64>,
+    /// The percentage of the time in which the device had a request in flight.
+    pub disk_busy_pct: Option<f64>,
+    /// Of the busiest network interface.
+    pub sent_mb_per_s: f64,
+    pub received_mb_per_s: f64,
+}
+
 /// A row of `micro.csv`, which `make bench-micro` writes: the time of one step, with its 95% interval.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct MicroRow {
@@ -267,6 +304,7 @@ pub const THROUGHPUT_FILE: &str = "throughput.csv";
 pub const LATENCY_FILE: &str = "latency.csv";
 /// Names of the files that only some runs have.
 pub const NODES_FILE: &str = "nodes.csv";
+pub const HOSTS_FILE: &str = "hosts.csv";
 pub const EVENTS_FILE: &str = "events.csv";
 pub const MICRO_FILE: &str = "micro.csv";
 
@@ -356,8 +394,8 @@ mod tests {
         let (dir, _) = written();
         let text = std::fs::read_to_string(dir.path().join(SUMMARY_FILE)).unwrap();
         let columns: Vec<&str> = text.lines().next().unwrap().split(',').collect();
-        let docs = [include_str!("../../../results/README.md"), include_str!("../../../docs/benchmark-workloads.md")];
-        let table_rows = || docs.iter().flat_map(|page| page.lines()).filter_map(|line| line.split('|').nth(1));
+        let reference = include_str!("../../../docs/benchmark-reference.md");
+        let table_rows = || reference.lines().filter_map(|line| line.split('|').nth(1));
         for (index, column) in columns.iter().enumerate() {
             assert!(!columns[..index].contains(column), "{column} appears twice");
             assert!(table_rows().any(|names| names.contains(&format!("`{column}`"))), "{column} is not documented");

@@ -10,9 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::parameters::parse_speed;
 use super::units::speed;
+use super::zones::Zone;
 
 const GRAMMAR: &str = "expected events such as \"10 s: kill leader; 20 s: add 3 nodes\". The actions are add N nodes, \
-    kill NODE, freeze NODE, resume, and slow disk N to SPEED, where NODE is leader, controller or node N";
+    kill NODE, freeze NODE, resume, slow disk N to SPEED, cut zone Z, and restore zone Z, where NODE is leader, \
+    controller or node N";
 
 /// Events in the order of their times.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -38,6 +40,9 @@ pub enum Action {
         node: u32,
         bytes_per_s: u64,
     },
+    /// Drops all packets between this zone and the others.
+    Cut(Zone),
+    Restore(Zone),
 }
 
 /// The node that an action concerns.
@@ -85,6 +90,8 @@ fn parse_event(text: &str) -> Option<Event> {
         ["kill", node @ ..] => Action::Kill(target(node)?),
         ["freeze", node @ ..] => Action::Freeze(target(node)?),
         ["resume"] => Action::Resume,
+        ["cut", "zone", zone] => Action::Cut(Zone::parse(zone)?),
+        ["restore", "zone", zone] => Action::Restore(Zone::parse(zone)?),
         ["slow", "disk", node, "to", speed @ ..] if !speed.contains(&"") => {
             Action::SlowDisk { node: positive(node)?, bytes_per_s: parse_speed(&speed.join(" "))? }
         }
@@ -107,6 +114,8 @@ impl fmt::Display for Action {
             Action::Kill(target) => write!(f, "kill {target}"),
             Action::Freeze(target) => write!(f, "freeze {target}"),
             Action::Resume => f.write_str("resume"),
+            Action::Cut(zone) => write!(f, "cut zone {zone}"),
+            Action::Restore(zone) => write!(f, "restore zone {zone}"),
             Action::SlowDisk { node, bytes_per_s } => write!(f, "slow disk {node} to {}", speed(bytes_per_s)),
         }
     }
@@ -141,6 +150,8 @@ pub enum Happened {
     Frozen,
     Resumed,
     Slowed,
+    Cut,
+    Restored,
     /// The added nodes serve as members.
     Joined,
     /// Kafka has moved a share of the partitions to them.

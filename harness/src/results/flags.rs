@@ -1,4 +1,4 @@
-//! The remarks on a run that are not numbers. `results/README.md` explains them to readers of the files.
+//! The remarks on a run that are not numbers. `docs/benchmark-reference.md` explains them to readers of the files.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,8 +23,12 @@ pub enum Flag {
     /// Client and server ran on separate cores.
     Pinned,
     ClientBound,
+    /// The case could not be divided among all client hosts.
+    FewerClients,
     /// The machine's CPU may have been the limit, instead of the nodes' own disks or links.
     CpuBound,
+    /// A round trip between zones was not the one that the case asks for.
+    WrongRoundTrip,
     /// The load ended before Kafka had moved its partitions to the added nodes.
     Reassigning,
     /// A sustained run retained less than the kernel lets become dirty.

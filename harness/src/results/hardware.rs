@@ -19,25 +19,31 @@ impl Case {
         self.disk_bytes_per_s.or(self.link_bytes_per_s).is_some()
     }
 
-    /// Returns true if every run needs new servers, because the case changes them or their hardware.
-    pub fn has_own_cluster(&self) -> bool {
-        self.has_hosts() || self.events.is_some() || self.memory_bytes.is_some() || self.kind.is_of_size()
+    /// Returns true if each node has a network namespace of its own.
+    pub fn has_links(&self) -> bool {
+        self.link_bytes_per_s.is_some() || self.zones.is_some()
     }
 
-    /// Returns true if an event kills or freezes a node.
+    /// Returns true if the last round is verified after SIGKILL. A case that models a cluster has events for that.
+    pub fn ends_with_kill(&self) -> bool {
+        !self.has_own_cluster() && self.zones.is_none()
+    }
+
+    /// Returns true if every run needs new servers, because the case changes them or their hardware.
+    pub fn has_own_cluster(&self) -> bool {
+        let needs_new_servers = self.kind.is_of_size() || self.kind.is_throttled();
+        self.has_hosts() || self.events.is_some() || self.memory_bytes.is_some() || needs_new_servers
+    }
+
+    /// Returns true if an event kills or freezes a node, or cuts a zone off.
     pub fn has_outage(&self) -> bool {
-        self.events().iter().any(|event| matches!(event.action, Action::Kill(_) | Action::Freeze(_)))
+        self.events().iter().any(|event| matches!(event.action, Action::Kill(_) | Action::Freeze(_) | Action::Cut(_)))
     }
 
     /// Returns the number of nodes, with those that events add.
     pub fn all_nodes(&self) -> u32 {
         let added = |event: &Event| if let Action::Add(count) = event.action { count } else { 0 };
         self.nodes + self.events().iter().map(added).sum::<u32>()
-    }
-
-    /// Returns true if no partition waits for another one's acknowledgements, so that a pause is its own.
-    pub fn has_producer_per_partition(&self) -> bool {
-        self.partitions == 1 && self.producers >= self.topics
     }
 
     /// Returns the size of each node's disk and the most dirty pages on it, both in bytes.

@@ -12,7 +12,7 @@ pub enum Kind {
     Sustained,
     /// Closed loop at the speed at which consumer groups keep up, measured after a ramp.
     Saturation,
-    /// Closed loop over the profile's `timed_s`.
+    /// Closed loop over the profile's `timed_s`, after a ramp of any `extra_warmup_s`.
     Timed,
     /// Closed loop at the speed of the nodes' own disks or links, measured after a ramp of `extra_warmup_s`.
     Capacity,
@@ -22,11 +22,15 @@ pub enum Kind {
     Failover,
     /// Open loop over the profile's `open_s`, with latency measured at consumers that follow the end of the log.
     Tail,
+    /// Like `Tail` without consumers, with latency measured at the acknowledgement.
+    Ack,
+    /// Open loop in which the groups pause until they are `lag_bytes` behind, and that ends when they have caught up.
+    CatchUp,
     /// Like `Tail` over `sustained_s`, while another topic is read from its start and from the device.
     Backlog,
     /// Reads the records back after evicting their files from the page cache.
     ReadCold,
-    /// Reads the records back from the page cache.
+    /// Reads the records for the first time, from the page cache.
     ReadWarm,
     /// Closed loop of transactions, over twice the profile's `timed_s`.
     Transactions,
@@ -38,12 +42,19 @@ pub enum Kind {
     Footprint,
     /// Like `Tail`, on new servers. The result is what the device writes per day.
     Wear,
+    /// A few records on new servers. The result is what they use once all clients have left.
+    Idle,
 }
 
 impl Kind {
     /// Returns true if the records are offered at a fixed rate.
     pub fn has_rate(self) -> bool {
-        self == Kind::Failover || self.is_end_to_end()
+        matches!(self, Kind::Failover | Kind::CatchUp) || self.is_steady()
+    }
+
+    /// Returns true if a fixed rate is timed for a round after a warm-up, so that a system can be said to hold it.
+    pub fn is_steady(self) -> bool {
+        self == Kind::Ack || self.is_end_to_end()
     }
 
     /// Returns true if latency is measured at consumers, and not at the acknowledgement.
@@ -58,8 +69,9 @@ impl Kind {
             "transactional_ids" => Some(self == Kind::Transactions),
             "workers" | "poll_records" => Some(self == Kind::Queue),
             "backlog_records" => Some(matches!(self, Kind::Queue | Kind::Compaction)),
-            "round_s" if self.is_read() || self == Kind::Compaction => Some(false),
-            "round_s" if self.is_throttled() => Some(true),
+            "lag_bytes" => Some(self == Kind::CatchUp),
+            "round_s" if self.is_read() || matches!(self, Kind::Compaction | Kind::CatchUp) => Some(false),
+            "round_s" if self.is_throttled() || self == Kind::Idle => Some(true),
             "disk_bytes" if self == Kind::Fill => Some(true),
             _ => None,
         }
@@ -77,7 +89,7 @@ impl Kind {
 
     /// Returns true if the result is an amount of memory or of writes, to which a server's earlier runs would add.
     pub fn is_of_size(self) -> bool {
-        matches!(self, Kind::Footprint | Kind::Wear)
+        matches!(self, Kind::Footprint | Kind::Wear | Kind::Idle)
     }
 
     /// Returns true if the result depends on the speed of the code, so that a JVM has to be warmed up.

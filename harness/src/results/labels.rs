@@ -58,11 +58,18 @@ pub(crate) fn name_without(case: &Case, omitted: &str) -> String {
     [title_without(case, omitted)].into_iter().chain(conditions).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the replication factor and the fixed rate of a case where it has them, each with its key.
+/// Returns the replication factor, the zones and the fixed rate of a case where it has them, each with its key.
 pub(crate) fn conditions(case: &Case) -> impl Iterator<Item = (&'static str, String)> + use<> {
     let has_replicas = case.replicas > 1 || case.varied().any(|key| key == "replicas");
     let replicas = has_replicas.then(|| ("replicas", count(case.replicas, "replica")));
-    replicas.into_iter().chain(case.rate_per_s.map(|rate| ("rate_per_s", count(exact(rate).as_str(), "record") + "/s")))
+    let has_one_distance =
+        case.round_trips.is_none() && !case.varied().any(|key| ["zones", "round_trip_ms"].contains(&key));
+    let zones = case.zones.zip(case.round_trip_ms).filter(|_| has_one_distance);
+    let zones = zones.map(|(zones, ms)| ("zones", format!("{zones} zones {} ms apart", ms.0)));
+    replicas
+        .into_iter()
+        .chain(zones)
+        .chain(case.rate_per_s.map(|rate| ("rate_per_s", count(exact(rate).as_str(), "record") + "/s")))
 }
 
 /// Names a case without its [`conditions`].
@@ -101,7 +108,7 @@ pub(crate) fn count(count: impl ToString + Copy, noun: &str) -> String {
 /// Describes a variant: `PUT, tuned`.
 pub(crate) fn variant_name(key: &RowKey) -> String {
     let word = |word| match (word, key.system.as_str()) {
-        ("" | "light", _) | ("session", "walrus-kafka") => None,
+        ("" | "light", _) | ("session" | "c1", "walrus-kafka" | BASELINE) => None,
         ("put", "rocksdb") => Some("Put"),
         ("batch", "rocksdb") => Some("WriteBatch"),
         ("put", _) => Some("PUT"),
@@ -111,7 +118,10 @@ pub(crate) fn variant_name(key: &RowKey) -> String {
         ("all", _) => Some("all replicas"),
         ("rotating", _) => Some("rotate=always"),
         ("pwrite", _) => Some("without io_uring"),
+        ("pipelined", _) => Some("5 requests in flight"),
+        ("wide", _) => Some("large replica fetches"),
         ("session", _) => Some("1 s session"),
+        ("c1", _) => Some("first compiler"),
         (word, _) => Some(word),
     };
     key.variant.split('-').filter_map(word).collect::<Vec<_>>().join(", ")

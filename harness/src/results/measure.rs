@@ -26,6 +26,8 @@ pub enum Measure {
     P99Us,
     /// The same for a quiet topic beside the load.
     QuietP99Us,
+    /// Median latency to the acknowledgement in µs, in a case whose other latencies end at a consumer.
+    AckP50Us,
     /// Longest time in ms for which a topic received no acknowledgement.
     GapMs,
     /// Cores that the brokers keep busy.
@@ -49,6 +51,10 @@ pub enum Measure {
     StoredMb,
     /// GB that the device writes per day.
     DeviceGbPerDay,
+    /// Bytes between zones per payload byte.
+    ZoneBytes,
+    /// Bytes per second between zones without clients.
+    IdleBytesPerS,
 }
 
 impl Measure {
@@ -60,12 +66,14 @@ impl Measure {
             Kind::Fill => Self::StoredMb,
             Kind::Footprint => Self::MemoryMb,
             Kind::Wear => Self::DeviceGbPerDay,
+            Kind::Idle => Self::ServerCores,
             Kind::Transactions => Self::CommitsPerS,
             Kind::Compaction => Self::CompactedMbPerS,
             Kind::Burst if key.case.codec.is_some() || key.case.varied().any(|key| key == "codec") => {
                 Self::UncompressedMbPerS
             }
-            Kind::Tail | Kind::Backlog => Self::P99Us,
+            Kind::Tail | Kind::Ack | Kind::Backlog => Self::P99Us,
+            Kind::CatchUp => Self::DrainPerS,
             _ => Self::RecordsPerS,
         }
     }
@@ -74,16 +82,20 @@ impl Measure {
     pub fn all_of_case(key: &RowKey) -> impl Iterator<Item = Self> + use<> {
         let of_kind: &[Self] = match key.case.kind {
             Kind::Sustained => &[Self::GapMs, Self::QuietP99Us],
-            Kind::Capacity if key.case.read_back => &[Self::DrainPerS],
-            Kind::Capacity if key.case.has_producer_per_partition() => &[Self::GapMs],
+            Kind::Capacity if key.case.read_back => &[Self::DrainPerS, Self::GapMs],
+            Kind::Capacity => &[Self::GapMs],
             Kind::Backlog => &[Self::DrainPerS],
             Kind::Compaction => &[Self::CompactedMbPerCpuS, Self::AddedMemoryMb, Self::SizeAfterMb],
-            Kind::Transactions => &[Self::P99Us],
+            Kind::Transactions | Kind::CatchUp => &[Self::P99Us],
             Kind::Queue => &[Self::RecordsPerCpuS],
+            Kind::Idle => &[Self::MemoryMb],
             _ => &[],
         };
-        let costs =
-            [key.case.chart_cpu.then_some(Self::CpuPerMillion), key.case.chart_memory.then_some(Self::MemoryMb)];
+        let costs = [
+            key.case.zones.map(|_| if key.case.kind == Kind::Idle { Self::IdleBytesPerS } else { Self::ZoneBytes }),
+            key.case.chart_cpu.then_some(Self::CpuPerMillion),
+            key.case.chart_memory.then_some(Self::MemoryMb),
+        ];
         std::iter::once(Self::of_case(key)).chain(of_kind.iter().copied()).chain(costs.into_iter().flatten())
     }
 
@@ -105,7 +117,15 @@ impl Measure {
 
     /// Returns true for a measure of space, which does not depend on how fast the machine or the code runs.
     pub fn is_size(self) -> bool {
-        matches!(self, Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb | Self::DeviceGbPerDay)
+        matches!(
+            self,
+            Self::MemoryMb
+                | Self::AddedMemoryMb
+                | Self::SizeAfterMb
+                | Self::DeviceGbPerDay
+                | Self::ZoneBytes
+                | Self::IdleBytesPerS
+        )
     }
 
     /// Returns true for a measure of CPU time.
@@ -127,8 +147,9 @@ impl Measure {
             Self::DrainPerS => row.drain_per_s,
             Self::P99Us => row.p99_us,
             Self::QuietP99Us => row.quiet_p99_us,
+            Self::AckP50Us => row.ack_p50_us,
             Self::GapMs => row.gap_ms,
-            Self::ServerCores => row.server_cores(),
+            Self::ServerCores => row.idle_cores.or(row.server_cores()),
             Self::CpuPerMillion if is_embedded => row.cpu_s_per_million_client,
             Self::CpuPerMillion => row.cpu_s_per_million_server,
             Self::MemoryMb => row.peak_rss_mb,
@@ -139,6 +160,8 @@ impl Measure {
             Self::SizeAfterMb => row.size_after_mb,
             Self::StoredMb => Some(row.payload_bytes_total as f64 / 1e6),
             Self::DeviceGbPerDay => row.device_gb_per_day,
+            Self::IdleBytesPerS => row.zone_idle_bytes_per_s,
+            Self::ZoneBytes => row.zone_bytes_per_payload_byte,
         }
     }
 
@@ -161,7 +184,8 @@ impl Measure {
     pub fn tick(self) -> fn(f64) -> String {
         match self {
             Self::RecordsPerS | Self::RecordsPerCpuS | Self::DrainPerS => human,
-            Self::P99Us | Self::QuietP99Us | Self::CpuPerMillion => human_us,
+            Self::P99Us | Self::QuietP99Us | Self::AckP50Us | Self::CpuPerMillion => human_us,
+            Self::IdleBytesPerS => |bytes| format!("{}B/s", human(bytes)),
             Self::GapMs => |ms| human_us(ms * 1e3),
             Self::UncompressedMbPerS | Self::CompactedMbPerS | Self::CompactedMbPerCpuS | Self::CommitsPerS => {
                 thousands
@@ -169,7 +193,7 @@ impl Measure {
             Self::MemoryMb | Self::AddedMemoryMb | Self::SizeAfterMb | Self::StoredMb => {
                 |mb| format!("{}B", human(mb * 1e6))
             }
-            Self::ServerCores | Self::DeviceGbPerDay => three_digits,
+            Self::ServerCores | Self::DeviceGbPerDay | Self::ZoneBytes => three_digits,
         }
     }
 
@@ -187,7 +211,7 @@ impl Measure {
     pub fn format(self, value: f64) -> String {
         match self {
             Self::RecordsPerS | Self::DrainPerS => format!("{} records/s", thousands(value)),
-            Self::P99Us | Self::QuietP99Us => human_us(value),
+            Self::P99Us | Self::QuietP99Us | Self::AckP50Us => human_us(value),
             Self::GapMs => human_us(value * 1e3),
             Self::RecordsPerCpuS => format!("{} per CPU s", thousands(value)),
             Self::ServerCores => format!("{} cores", three_digits(value)),
@@ -196,6 +220,8 @@ impl Measure {
                 format!("{} MB", thousands(value))
             }
             Self::DeviceGbPerDay => format!("{} GB/day", three_digits(value)),
+            Self::IdleBytesPerS => format!("{} kB/s", thousands(value / 1e3)),
+            Self::ZoneBytes => format!("{} B/B", three_digits(value)),
             Self::CommitsPerS => format!("{} commits/s", thousands(value)),
             Self::UncompressedMbPerS | Self::CompactedMbPerS => format!("{} MB/s", thousands(value)),
             Self::CompactedMbPerCpuS => format!("{} MB per CPU s", thousands(value)),

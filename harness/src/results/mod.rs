@@ -22,6 +22,7 @@ pub mod stats;
 pub mod survival;
 pub mod units;
 pub mod verdict;
+pub mod zones;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -30,7 +31,7 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use walrus_drivers::{Ceiling, Client, Deployment};
 
-use self::csv::{LatencyRow, MicroRow, NodeRow, SummaryRow, ThroughputRow, Twin};
+use self::csv::{HostRow, LatencyRow, MicroRow, NodeRow, SummaryRow, ThroughputRow, Twin};
 use self::events::{EventRow, Happened};
 use self::measure::Measure;
 use self::stats::Spread;
@@ -39,6 +40,8 @@ use crate::results::case::Case;
 
 /// Name of the file with machine, versions and settings.
 pub const ENV_FILE: &str = "env.json";
+/// The first words of the warning in that file that other programs used the CPU before the run.
+pub const BUSY_WARNING: &str = "the machine is busy";
 
 /// An error while reading results or generating a report.
 #[derive(Debug, thiserror::Error)]
@@ -87,6 +90,8 @@ pub struct Results {
     pub latency: HashMap<String, Vec<LatencyRow>>,
     /// The counters of the nodes' own disks and links, by run id.
     pub nodes: HashMap<String, Vec<NodeRow>>,
+    /// What each machine of `--hosts` has used, by run id.
+    pub hosts: HashMap<String, Vec<HostRow>>,
     /// What happened in the runs with events, by run id.
     pub events: HashMap<String, Vec<EventRow>>,
     pub micro: Vec<MicroRow>,
@@ -107,6 +112,7 @@ impl Results {
             throughput: by_run(&dir.join(csv::THROUGHPUT_FILE), |row: &ThroughputRow| &row.run_id)?,
             latency: by_run(&dir.join(csv::LATENCY_FILE), |row: &LatencyRow| &row.run_id)?,
             nodes: by_run(&dir.join(csv::NODES_FILE), |row: &NodeRow| &row.run_id)?,
+            hosts: by_run(&dir.join(csv::HOSTS_FILE), |row: &HostRow| &row.run_id)?,
             events: by_run(&dir.join(csv::EVENTS_FILE), |row: &EventRow| &row.run_id)?,
             micro: csv::read(&dir.join(csv::MICRO_FILE))?,
             env: read_env(&dir.join(ENV_FILE))?,
@@ -116,6 +122,11 @@ impl Results {
     /// Returns the rows that have an error or were not verified, unless they have found a memory limit too small.
     pub fn failed(&self) -> impl Iterator<Item = &SummaryRow> {
         self.rows.iter().filter(|row| !row.is_valid() && !row.is_out_of_memory())
+    }
+
+    /// Returns true if the brokers ran on other machines than the harness.
+    pub fn is_on_hosts(&self) -> bool {
+        self.env["hosts"].is_array()
     }
 
     /// Returns the seconds into a run at which something first happened.

@@ -78,9 +78,9 @@ fn unknown(key: &str, defaults: &Map<String, Value>) -> String {
     let scored = known.map(|known| (strsim::jaro_winkler(key, known), known));
     match scored.max_by(|a, b| a.0.total_cmp(&b.0)) {
         Some((similarity, known)) if similarity >= SIMILARITY_MIN => {
-            format!("unknown key `{key}`; did you mean {known}? docs/benchmark-workloads.md lists the keys")
+            format!("unknown key `{key}`; did you mean {known}? docs/benchmark-reference.md lists the keys")
         }
-        _ => format!("unknown key `{key}`; docs/benchmark-workloads.md lists the keys"),
+        _ => format!("unknown key `{key}`; docs/benchmark-reference.md lists the keys"),
     }
 }
 
@@ -148,7 +148,7 @@ pub fn value_name(key: &str, value: &Value) -> String {
         (_, Some(rate), _) if key.ends_with("_per_s") && rate % 1000 == 0 => format!("{} k/s", exact(rate / 1000)),
         (_, Some(rate), _) if key.ends_with("_per_s") => format!("{}/s", exact(rate)),
         (_, _, Some(unit @ ("ms" | "s"))) => format!("{} {unit}", value.to_string().trim_end_matches(".0")),
-        (_, _, Some("pct")) => format!("{value}%"),
+        (_, _, Some("pct")) => format!("{}%", value.to_string().trim_end_matches(".0")),
         (_, Some(number), _) => exact(number),
         _ => value.to_string(),
     }
@@ -170,14 +170,14 @@ pub fn key_name(key: &str) -> String {
 
 /// Names a parameter with its value, as a part of a case's name: `64 KiB records`, `16 partitions`, `linger 5 ms`.
 pub fn describe(key: &str, value: &Value) -> String {
-    const COUNTS: [&str; 9] =
-        ["topics", "partitions", "producers", "groups", "members", "nodes", "replicas", "workers", "keys"];
+    const COUNTS: [&str; 10] =
+        ["topics", "partitions", "producers", "groups", "members", "nodes", "zones", "replicas", "workers", "keys"];
     let name = value_name(key, value);
     match (key, value) {
         ("record_bytes", _) => format!("{name} records"),
         (_, Value::Number(_)) if COUNTS.contains(&key) => count(name.as_str(), key.trim_end_matches('s')),
         ("codec" | "kind" | "durability" | "events", Value::String(_)) => name,
-        ("codec" | "keys" | "events", Value::Null) => format!("no {key}"),
+        ("codec" | "keys" | "events" | "zones", Value::Null) => format!("no {key}"),
         (_, Value::Null) => format!("default {}", key_name(key)),
         (_, Value::Bool(is_on)) => format!("{} {}", key_name(key), if *is_on { "on" } else { "off" }),
         _ => format!("{} {name}", key_name(key)),

@@ -121,18 +121,13 @@ impl Ratio {
         bounded(self.value, self.bound)
     }
 
-    /// Says in a few words how the first system did: `1.63× better`, `≥ 56.6×, 1 run`. A value of zero has no factor.
+    /// Formats the ratio without its interval: `0.43, better`, `≤ 0.018, 1 run`. The number is that of the long form,
+    /// so that a chart and a table never give two numbers for one line.
     pub fn answer(&self) -> String {
-        let factor = bounded(self.factor(), if self.value < 1.0 { self.bound.reverse() } else { self.bound }) + "×";
-        match (self.verdict, self.factor()) {
-            (Some(verdict @ Verdict::NoDifferenceFound), _) | (Some(verdict), f64::INFINITY) => verdict.to_string(),
-            (Some(verdict), ..SAME_BELOW) => format!("slightly {verdict}"),
-            (Some(verdict), _) => format!("{factor} {verdict}"),
-            (None, f64::INFINITY) => {
-                format!("{}, {}", if self.lead().is_gt() { "ahead" } else { "behind" }, self.interval_text())
-            }
-            (None, ..SAME_BELOW) => format!("same, {}", self.interval_text()),
-            (None, _) => format!("{factor}, {}", self.interval_text()),
+        match self.verdict {
+            Some(verdict @ Verdict::NoDifferenceFound) => verdict.to_string(),
+            Some(verdict) => format!("{}, {verdict}", self.value_text()),
+            None => format!("{}, {}", self.value_text(), self.interval_text()),
         }
     }
 
@@ -221,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_the_quotient_of_its_figures_and_its_answer_has_no_useless_factor() {
+    fn a_ratio_is_the_quotient_of_its_figures_also_in_its_short_form() {
         let restarts = reading(&[0.09, 0.1, 0.12, 0.8, 0.9, 1.0]);
         assert_eq!(text(&reading(&[13.8; 6]), &restarts, Better::Lower), "30.0 (13.8–153), worse");
 
@@ -231,10 +226,10 @@ mod tests {
                 .answer()
         };
         assert_eq!(
-            [answer(1.001, 1.0, 6), answer(5.0, 0.0, 6), answer(3.0, 2.0, 6)],
-            ["slightly worse", "worse", "1.50× worse"]
+            [answer(1.001, 1.0, 6), answer(5.0, 0.0, 6), answer(1.0, 2.0, 6)],
+            ["1.001, worse", "∞, worse", "0.50, better"]
         );
-        assert_eq!([answer(0.0, 0.0, 1), answer(5.0, 0.0, 1)], ["same, 1 run", "behind, 1 run"]);
+        assert_eq!([answer(0.0, 0.0, 1), answer(5.0, 0.0, 1)], ["1.00, 1 run", "∞, 1 run"]);
     }
 
     #[test]

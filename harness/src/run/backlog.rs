@@ -29,7 +29,13 @@ impl<'a> Backlog<'a> {
     pub(super) fn write(run: &'a Run<'a>, row: &mut SummaryRow) -> Result<Backlog<'a>, RunError> {
         let case = &run.task.case;
         let topics = vec![format!("{}-backlog", run.setup.topics[0])];
-        let setup = Setup { topics, retention_bytes: None, segment_bytes: None, ..run.setup.clone() };
+        let setup = Setup {
+            topics,
+            partitions: case.partitions,
+            retention_bytes: None,
+            segment_bytes: None,
+            ..run.setup.clone()
+        };
         let spawn = |job| Worker::spawn(&Spec { setup: setup.clone(), ..run.spec(job) }, None);
         let mut backlog = Backlog { run, setup: setup.clone(), reader: None, start_s: Some(run.task.load.warmup_s) };
 
@@ -57,9 +63,9 @@ impl<'a> Backlog<'a> {
             return Err(RunError::System(format!("in the backlog, {why}")));
         }
 
-        let reader = backlog.reader.insert(spawn(Job::Read { records, threads: case.partitions, passes: 1 })?);
+        let reader = backlog.reader.insert(spawn(Job::Read { records, threads: case.partitions })?);
         wait_ready(reader)?;
-        crate::host::cores::pin_client(reader.pid())?;
+        crate::host::cores::pin_client(reader.process().pid)?;
         if !row.flags.has(Flag::External) {
             run.evict(row)?;
         }

@@ -12,9 +12,9 @@ use walrus_drivers::{Server, Setup, System};
 use super::watch::{WORKER_TIMEOUT, wait_ready};
 use super::{MaybeServer, Outcome, Run, row};
 use crate::error::{RunError, check_stop};
-use crate::host;
 use crate::host::meter::{Meter, Reading};
 use crate::host::proc::Device;
+use crate::host::query;
 use crate::results::flags::Flag;
 use crate::run::worker::Worker;
 use walrus_worker::keys::WRITES_PER_KEY;
@@ -57,7 +57,7 @@ impl Run<'_> {
             server.kill()?;
             server.restart()?;
         }
-        let (verification, settled) = self.verify(written.acked_sets)?;
+        let (verification, settled) = self.verify(&written)?;
         row::record_verification(&mut outcome.summary, self.guarantees, &verification, &written.followed);
         settled.map(drop)
     }
@@ -81,18 +81,18 @@ pub(super) fn compact(
     wait_ready(&worker)?;
 
     // Every broker starts with its input on the disk and in the page cache.
-    host::quiesce()?;
+    query::quiesce(setup)?;
     let mut directory = Shrinking::new(used_bytes(&setup.data_dir), bytes, setup.segment_bytes.unwrap_or(0));
-    let meter = Meter::start(worker.pid(), Some(server.pids()), device.cloned());
+    let meter = Meter::start(vec![worker.process()], Some(server.processes()), device.cloned(), None)?;
     let started = Instant::now();
     worker.send("go")?;
     worker.receive(WORKER_TIMEOUT, "turning compaction on")?;
 
-    let mut last_change = (started.elapsed(), meter.read());
+    let mut last_change = (started.elapsed(), meter.read()?);
     loop {
         check_stop()?;
         if directory.observe(used_bytes(&setup.data_dir)) {
-            last_change = (started.elapsed(), meter.read());
+            last_change = (started.elapsed(), meter.read()?);
         }
         let unchanged = started.elapsed().saturating_sub(last_change.0);
         if directory.has_shrunk() && unchanged > QUIET {

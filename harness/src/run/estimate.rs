@@ -7,9 +7,8 @@ use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Ceiling, Durability};
 
 use crate::plan::profile::{Profile, RowName, needs_warm_up};
-use crate::plan::{Block, Plan, TIMED_BYTES_PER_S, page_cache_bytes};
+use crate::plan::{Block, Plan, TIMED_BYTES_PER_S, page_cache_bytes, search};
 use crate::results::case::{Case, Kind};
-use crate::run::WARM_PASSES;
 use crate::run::warm_up::WarmUp;
 use walrus_worker::protocol::Load;
 
@@ -89,6 +88,11 @@ pub fn of_block(plan: &Plan, block: &Block) -> Estimate {
     let mut sum = Estimate::default();
     for row in &block.rows {
         sum.add(of_row(plan, block, row), rounds);
+        if block.case.search_rate {
+            // The last steps are near the system's limit, and the fastest possible one decides the disk space.
+            let fastest = search::step(block, search::rate_max(&block.case));
+            sum.add(of_row(plan, &fastest, row), rounds * search::LIKELY_STEPS);
+        }
     }
     if block.has_ceilings {
         sum.add(of_row(plan, block, &raw), 2.0 * rounds);
@@ -121,11 +125,11 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let backlog = plan.backlog_bytes(case) as f64;
     let load_s = ramp_bytes / full_speed + (bytes - ramp_bytes) / bytes_per_s + backlog / KEYED_BYTES_PER_S;
 
+    let idle_s = if case.kind == Kind::Idle { longest_s + f64::from(case.extra_warmup_s) } else { 0.0 };
     let drain_s = if case.kind == Kind::Queue || case.read_back { longest_s } else { 0.0 };
     let reads = match case.kind {
         _ if row.ceiling().is_some() => 0.0,
-        Kind::ReadWarm => 1.0 + f64::from(WARM_PASSES) / 3.0,
-        Kind::ReadCold => 2.0,
+        Kind::ReadWarm | Kind::ReadCold => 2.0,
         Kind::Compaction => 3.0,
         _ => 1.0,
     };
@@ -143,7 +147,13 @@ pub fn of_row(plan: &Plan, block: &Block, row: &RowName) -> Estimate {
     let held_bytes = case.disk_bytes_max().map_or(payload_max(&load) * model.amplification, |bytes| bytes as f64);
     let held_bytes = held_bytes.max(throttled_bytes_max(case, longest_s).unwrap_or(0.0));
     Estimate {
-        seconds: model.start_s + case.all_partitions() as f64 * PARTITION_S + warming_s + load_s + read_s + writeback_s,
+        seconds: model.start_s
+            + case.all_partitions() as f64 * PARTITION_S
+            + warming_s
+            + load_s
+            + idle_s
+            + read_s
+            + writeback_s,
         written_bytes,
         held_bytes: held_bytes.max(if warms_up { warm_up.disk_bytes() } else { 0.0 }),
     }

@@ -76,7 +76,7 @@ impl<'a> Timeline<'a> {
 
     fn act(&mut self, action: Action, cluster: &mut dyn Cluster) -> Result<(), RunError> {
         match action {
-            Action::Kill(_) | Action::Freeze(_) if self.growth == Some(Happened::Joined) => {
+            Action::Kill(_) | Action::Freeze(_) | Action::Cut(_) if self.growth == Some(Happened::Joined) => {
                 return Err(RunError::System("the new nodes have not joined yet; put the event later".into()));
             }
             Action::Add(count) => {
@@ -106,6 +106,14 @@ impl<'a> Timeline<'a> {
             Action::SlowDisk { node, bytes_per_s } => {
                 self.run.hosts.slow_disk(node, bytes_per_s)?;
                 self.record(Happened::Slowed, Some(node));
+            }
+            Action::Cut(zone) => {
+                self.run.hosts.zones().expect("the plan has checked the case").cut(zone);
+                self.record(Happened::Cut, None);
+            }
+            Action::Restore(zone) => {
+                self.run.hosts.zones().expect("the plan has checked the case").restore(zone);
+                self.record(Happened::Restored, None);
             }
         }
         Ok(())
@@ -152,12 +160,12 @@ impl<'a> Timeline<'a> {
 
     /// Spreads the partitions over all nodes. Returns false if the cluster does that by itself.
     fn reassign(&mut self, cluster: &dyn Cluster) -> Result<bool, RunError> {
-        let Setup { nodes, replicas, replica_sets, .. } = &self.setup;
+        let case = &self.run.task.case;
         let weights = Assignment::of(&self.setup).weights();
-        self.setup.replica_sets = placement::balanced(&weights, *nodes, *replicas, replica_sets);
+        self.setup.replica_sets =
+            placement::balanced(case, &self.setup.hosts, &weights, self.setup.nodes, &self.setup.replica_sets);
 
         // A new node has no other work, so it may copy as fast as it can store. Any faster only fills its page cache.
-        let case = &self.run.task.case;
         let bytes_per_s = case.disk_bytes_per_s.into_iter().chain(case.link_bytes_per_s).min();
         Ok(cluster.reassign(&self.setup, bytes_per_s.unwrap_or(REASSIGNMENT_BYTES_PER_S))?)
     }

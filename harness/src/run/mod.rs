@@ -14,6 +14,7 @@ pub mod crash_trial;
 pub mod estimate;
 mod events;
 pub mod hosts;
+mod idle;
 mod own_cluster;
 mod placement;
 pub mod preflight;
@@ -23,6 +24,7 @@ pub mod remote;
 mod row;
 pub mod session;
 mod setup;
+mod steering;
 pub mod survival;
 mod traffic;
 pub mod tune;
@@ -30,33 +32,37 @@ pub mod warm_servers;
 pub mod warm_up;
 mod watch;
 mod worker;
+mod workers;
+mod zones;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use walrus_drivers::{Deployment, Durability, Guarantees, Server, Setup, System, Tools, registry, slow_fsync};
+use walrus_drivers::{Deployment, Durability, Guarantees, Server, Setup, System, Tools, registry};
 
 use self::backlog::Backlog;
 use self::hosts::Hosts;
+use self::steering::Steering;
 use self::warm_servers::WarmServers;
-use self::watch::{WORKER_TIMEOUT, wait_ready};
+use self::watch::WORKER_TIMEOUT;
+use self::zones::CaseZones;
 use crate::error::{RunError, check_stop};
-use crate::host::meter::Meter;
 use crate::host::proc::Device;
+use crate::host::query::{self, Query};
+use crate::host::testbed::Testbed;
 use crate::plan::Block;
+use crate::plan::division::Division;
 use crate::plan::profile::RowName;
 use crate::results::case::{Case, Kind};
-use crate::results::csv::{LatencyRow, NodeRow, SummaryRow, ThroughputRow};
+use crate::results::csv::{HostRow, LatencyRow, NodeRow, SummaryRow, ThroughputRow};
 use crate::results::events::EventRow;
 use crate::results::flags::{Flag, Flags};
-use crate::run::worker::Worker;
 use crate::{host, plan};
-use walrus_worker::protocol::{Drained, Event, Job, Load, Spec};
-use walrus_worker::verify::{AckedSet, Verification};
+use walrus_worker::protocol::{Drained, Job, Load, Spec};
+use walrus_worker::verify::Verification;
 
-/// Passes of a warm read, in which one pass may take only a quarter of a second.
-pub const WARM_PASSES: u32 = 5;
 /// Readers per core that verify many partitions. Each spends most of its time waiting for the broker.
 const SPARSE_READERS_PER_CORE: u32 = 8;
 
@@ -75,6 +81,8 @@ pub struct Env {
     pub cores: u32,
     /// Whether the machine returns freed memory to a hypervisor.
     pub is_freed_memory_slow: bool,
+    /// The machines of `--hosts`, once they have their programs.
+    pub testbed: Option<Arc<Testbed>>,
 }
 
 /// The description of one run.
@@ -92,6 +100,8 @@ pub struct Task {
     pub kill: bool,
     /// The load to apply. In a read case, this writes the records that are read.
     pub load: Load,
+    /// How the load is divided among the client hosts.
+    pub division: Division,
     /// Payload bytes of the topic that is read beside the load, if the case has one.
     pub backlog_bytes: u64,
     /// The initial flags of the summary row.
@@ -123,6 +133,7 @@ impl Task {
             round,
             kill: false,
             load: Load::default(),
+            division: Division::default(),
             backlog_bytes: 0,
             flags: Flags::default(),
         }
@@ -136,15 +147,24 @@ pub struct Outcome {
     pub throughput: Vec<ThroughputRow>,
     pub latencies: Vec<LatencyRow>,
     pub nodes: Vec<NodeRow>,
+    pub hosts: Vec<HostRow>,
     pub events: Vec<EventRow>,
 }
 
-/// Runs a task. A failure of the system is recorded in the outcome; only an interrupt returns `Err`.
+/// Runs a task. A failure of the system or a host is recorded in the outcome; only an interrupt returns `Err`.
 pub fn run(env: &Env, servers: &mut WarmServers, task: &Task) -> Result<Outcome, RunError> {
     let mut outcome = Outcome { summary: row::blank_row(task), ..Outcome::default() };
     let data_dir = env.bench_dir.join("run");
     let result = clean(&data_dir).and_then(|()| attempt(env, servers, task, &mut outcome));
-    let cleaned = clean(&data_dir).and_then(|()| host::quiesce());
+    // This also asks every host, so a loss is known before the row is judged, even if it has not timed out yet.
+    let cleaned =
+        clean(&data_dir).and_then(|()| env.testbed.as_ref().map_or(Ok(()), |testbed| testbed.clean(&data_dir)));
+    let cleaned = cleaned.and_then(|()| query::quiesce_all(env.testbed.as_deref()));
+    if let Some(loss) = walrus_ssh::first_loss() {
+        // Whatever was found, such as missing records, may be the work of that loss.
+        let summary = SummaryRow { error: loss.to_string(), client: outcome.summary.client, ..row::blank_row(task) };
+        return Ok(Outcome { summary, ..Outcome::default() });
+    }
     if result.is_err() {
         // A machine shutdown also stops the system under test, which must not count as its failure.
         check_stop()?;
@@ -185,15 +205,19 @@ fn attempt(env: &Env, servers: &mut WarmServers, task: &Task, outcome: &mut Outc
 
     // The hosts are declared before any server, so that they are dropped after it.
     let mut setup = setup::setup(env, task)?;
-    let hosts = Hosts::create(&task.case, &setup.data_dir)?;
-    setup.hosts = hosts.describe();
+    let hosts = match env.testbed {
+        Some(_) => Hosts::none(&task.case),
+        None => Hosts::create(&task.case, &setup.data_dir, &mut servers.links)?,
+    };
+    hosts.check_round_trips(&mut outcome.summary)?;
+    setup.hosts.extend(hosts.describe());
     if setup.hosts.is_empty() && task.case.has_own_cluster() && task.case.all_nodes() == 1 {
         // A node with a host is started as a cluster.
         setup.hosts.push(walrus_drivers::Host::default());
     }
 
     let guarantees = system.guarantees(&setup)?;
-    let kill = task.kill && !task.case.has_own_cluster();
+    let kill = task.kill && task.case.ends_with_kill();
     let mut run = Run { env, task, system: system.as_ref(), hosts: &hosts, setup, guarantees, kill };
     if let Some(cluster) = env.tools.clusters.iter().find(|cluster| cluster.name == task.row.system) {
         run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
@@ -220,7 +244,10 @@ fn start_and_measure(run: &mut Run<'_>, servers: &mut WarmServers, outcome: &mut
     }
 
     run.setup.topics = servers.fresh_topics(run.setup.topics.len() as u32);
+    // A JVM compiles the code that runs often, and across a delay it would see few requests.
+    run.hosts.zones().map_or(Ok(()), CaseZones::remove_delay)?;
     let mut running = servers.take(run.system, &mut run.setup, task)?;
+    run.hosts.zones().map_or(Ok(()), CaseZones::lift_limits)?;
     outcome.summary.warmup_s = running.warmed_s;
     run.measure(&mut running.server, outcome)?;
     servers.release(running, run.system, &run.setup, task)
@@ -229,7 +256,7 @@ fn start_and_measure(run: &mut Run<'_>, servers: &mut WarmServers, outcome: &mut
 /// Returns the error message for an unknown system.
 pub fn unknown(system: &str) -> String {
     format!(
-        "unknown system `{system}`; `harness systems` lists the known ones, and drivers/systems/README.md explains \
+        "unknown system `{system}`; `harness systems` lists the known ones, and docs/benchmarks.md explains \
          how to add one"
     )
 }
@@ -288,11 +315,23 @@ impl Run<'_> {
                 Ok(())
             };
         }
-        let (verification, settled) = self.verify(loaded.acked_sets)?;
+
+        // The timed read comes first, as for a real consumer. Walrus may skip the checksums of what it has just sent.
+        // If records are missing, the verification reports that better than the read's error.
+        let read = if reads { self.read(server, &loaded, outcome) } else { Ok(()) };
+        let (verification, settled) = self.verify(&loaded)?;
         row::record_verification(&mut outcome.summary, self.guarantees, &verification, &loaded.followed);
         let settle_s = settled?;
+        let case = &self.task.case;
+        // The answer to a question has many short rows, whose idle traffic would take as long to measure as they do.
+        let samples_idle_traffic = self.task.round == 1 && case.events.is_none() && case.question.is_none();
+        if let Some(server) = server.as_mut().filter(|_| case.kind == Kind::Idle) {
+            self.measure_idle(server.as_mut(), &mut outcome.summary)?;
+        } else if let Some(zones) = self.hosts.zones().filter(|_| samples_idle_traffic) {
+            outcome.summary.zone_idle_bytes_per_s = Some(zones.idle_bytes_per_s()?);
+        }
         if reads {
-            return self.read(server, loaded.records, outcome);
+            return read;
         }
         // The time is not measured, because other systems leave the same work to kernel writeback.
         outcome.summary.settle_s += settle_s;
@@ -305,30 +344,33 @@ impl Run<'_> {
         let load = &self.task.load;
         let mut backlog =
             (case.kind == Kind::Backlog).then(|| Backlog::write(self, &mut outcome.summary)).transpose()?;
-        let command = self.system.worker_command(&self.setup)?;
-        let spec = self.spec(Job::Load(self.task.load.clone()));
-        let mut worker = Worker::spawn(&spec, command)?;
-        wait_ready(&worker)?;
+        let mut workers = self.spawn(|_, load| Job::Load(load))?;
+        workers.wait_ready()?;
 
         // Write back the warm-up's data now, so that its I/O does not fall into the measurement.
-        host::quiesce()?;
+        query::quiesce(&self.setup)?;
         // Warm the page cache last, because the host soon reclaims free pages.
         self.warm_page_cache(plan::page_cache_bytes(case, load))?;
 
-        let mut meter = self.go(&mut worker, server.as_deref())?;
+        let crossed = self.hosts.throttle()?;
+        let mut meter = self.go(&mut workers, server.as_deref())?;
         let mut scrap = Outcome { summary: outcome.summary.clone(), ..Outcome::default() };
         let mut held_bytes = 0;
         let mut on_sample = |t_ms: u64| {
             let t_s = t_ms as f64 / 1e3;
             if let Some(bytes_max) = case.disk_bytes_max() {
-                held_bytes = held_bytes.max(walrus_drivers::dir_bytes(&self.setup.data_dir));
+                held_bytes = held_bytes.max(query::ask_storage::<u64>(&self.setup, Query::DirBytes)?.iter().sum());
                 self.check_disk_use(held_bytes, bytes_max)?;
             }
             backlog.as_mut().map_or(Ok(()), |backlog| backlog.start_if_due(t_s))
         };
-        let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, &mut on_sample)?;
+        let steering = Steering::new(&self.setup, load);
+        let curve = &mut outcome.throughput;
+        let drained = watch::watch(&mut workers, steering, &mut meter, curve, &self.task.run_id, &mut on_sample)?;
 
-        let mut reading = meter.read();
+        let mut reading = meter.read()?;
+        self.hosts.account(crossed, drained.bytes, &mut outcome.summary)?;
+        self.hosts.lift_limits()?;
         outcome.summary.peak_disk_mb = (held_bytes > 0).then(|| held_bytes as f64 / 1e6);
         if let Some(backlog) = backlog {
             backlog.finish(&mut outcome.summary)?;
@@ -340,15 +382,15 @@ impl Run<'_> {
                 server.kill()?;
             }
             // An embedded worker holds the data. A networked one may not exit cleanly without its server.
-            worker.kill()?;
+            workers.kill()?;
             outcome.summary.flags.add(Flag::Killed);
             if let Some(server) = server {
                 server.restart()?;
             }
         } else {
-            settle_s = watch::settle(&mut worker)?;
-            reading = meter.read();
-            worker.quit()?;
+            settle_s = workers.settle()?;
+            reading = meter.read()?;
+            workers.quit()?;
         }
 
         let target = if unmeasured { &mut scrap } else { &mut *outcome };
@@ -360,53 +402,43 @@ impl Run<'_> {
     }
 
     fn warm_page_cache(&self, bytes: u64) -> Result<(), RunError> {
-        host::memory::warm_page_cache(&self.env.bench_dir, bytes, self.env.is_freed_memory_slow)
+        // No host stores more than one replica of a record.
+        let bytes = if self.env.testbed.is_some() { bytes / u64::from(self.setup.replicas) } else { bytes };
+        let is_slow = self.env.is_freed_memory_slow;
+        let beside = |dir: PathBuf| Query::WarmPageCache { dir: dir.with_file_name(""), bytes, is_slow };
+        query::ask_storage::<()>(&self.setup, beside).map(drop)
     }
 
     /// Fails if retention lets the data grow far beyond the planned `bytes_max`.
     fn check_disk_use(&self, held_bytes: u64, bytes_max: u64) -> Result<(), RunError> {
         // A broker whose deletions lag may use more than was planned, as long as the disk has room.
-        let is_disk_full = || host::mount::free_bytes(&self.setup.data_dir).is_none_or(|free| free < 2 << 30);
-        if held_bytes > 2 * bytes_max || held_bytes > bytes_max && is_disk_full() {
+        let is_disk_full = || -> Result<bool, RunError> {
+            let free: Vec<Option<u64>> = query::ask_storage(&self.setup, Query::FreeBytes)?;
+            Ok(free.iter().any(|free| *free < Some(2 << 30)))
+        };
+        if held_bytes > 2 * bytes_max || held_bytes > bytes_max && is_disk_full()? {
             return Err(RunError::System(format!("retention let the data grow to {} MB", held_bytes / 1_000_000)));
         }
         Ok(())
     }
 
-    /// Snapshots the counters and starts a worker that is ready.
-    fn go(&self, worker: &mut Worker, server: Option<&dyn Server>) -> Result<Meter, RunError> {
-        let server_pids = server.map(Server::pids);
-        let is_slowed = |pids: &Vec<u32>| pids.iter().all(|pid| slow_fsync::applies_to(*pid));
-        if self.task.case.slow_fsync && !server_pids.as_ref().is_some_and(is_slowed) {
-            return Err(RunError::System("failed to confirm that the system's fsyncs are delayed".into()));
-        }
-        if server.is_some() {
-            host::cores::pin_client(worker.pid())?;
-        }
-        let meter = Meter::start(worker.pid(), server_pids, self.env.device.clone());
-        worker.send("go")?;
-        Ok(meter)
-    }
-
-    /// Reads everything back in a new worker. Returns the verification result and, after a kill, the seconds that the
+    /// Reads everything back in new workers. Returns the verification result and, after a kill, the seconds that the
     /// system needed to finish its background work.
-    fn verify(&self, acked_sets: Vec<AckedSet>) -> Result<(Verification, Result<f64, RunError>), RunError> {
+    fn verify(&self, loaded: &Drained) -> Result<(Verification, Result<f64, RunError>), RunError> {
         let threads = self.env.cores * if self.task.case.has_many_partitions() { SPARSE_READERS_PER_CORE } else { 1 };
-        let spec = self.spec(Job::Verify { acked_sets, threads, kept_min: self.task.case.kept_min() });
-        let mut worker = Worker::spawn(&spec, None)?.watching(self.hosts.memory());
-        let timeout = WORKER_TIMEOUT + Duration::from_mins(10);
-        let Event::Verified { verification, .. } = worker.receive(timeout, "verifying the records")? else {
-            return Err(RunError::WorkerDied);
-        };
-        let settled = if self.kill { watch::settle(&mut worker) } else { Ok(0.0) };
-        Ok((verification, settled.and_then(|seconds| worker.quit().map(|()| seconds))))
+        let kept_min = self.task.case.kept_min();
+        let job =
+            |share: usize, _| Job::Verify { acked_sets: loaded.parts[share].acked_sets.clone(), threads, kept_min };
+        let mut workers = self.spawn(job)?;
+        let verification = workers.verified(WORKER_TIMEOUT + Duration::from_mins(10))?;
+        let settled = if self.kill { workers.settle() } else { Ok(0.0) };
+        Ok((verification, settled.and_then(|seconds| workers.quit().map(|()| seconds))))
     }
 
-    fn read(&self, server: &mut MaybeServer, records: u64, outcome: &mut Outcome) -> Result<(), RunError> {
-        let threads = self.task.case.all_partitions().min(10) as u32;
-        let passes = if self.task.case.kind == Kind::ReadWarm { WARM_PASSES } else { 1 };
-        let mut worker = Worker::spawn(&self.spec(Job::Read { records, threads, passes }), None)?;
-        wait_ready(&worker)?;
+    fn read(&self, server: &mut MaybeServer, loaded: &Drained, outcome: &mut Outcome) -> Result<(), RunError> {
+        let threads = (self.task.case.all_partitions().min(10) as u32).div_ceil(self.task.division.hosts());
+        let mut workers = self.spawn(|share, _| Job::Read { records: loaded.parts[share].records, threads })?;
+        workers.wait_ready()?;
         // Evict only now, because opening an embedded store may read its files.
         if self.task.case.kind == Kind::ReadCold {
             self.evict(&mut outcome.summary)?;
@@ -415,20 +447,22 @@ impl Run<'_> {
             self.warm_page_cache(self.task.load.payload_bytes.unwrap_or(0))?;
         } else {
             // A broker that is still writing the records back would share its CPU time between that and the reads.
-            host::quiesce()?;
+            query::quiesce(&self.setup)?;
         }
-        let mut meter = self.go(&mut worker, server.as_deref())?;
-        let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, &self.task.run_id, &mut |_| Ok(()))?;
-        let reading = meter.read();
-        worker.quit()?;
+        let mut meter = self.go(&mut workers, server.as_deref())?;
+        let curve = &mut outcome.throughput;
+        let drained =
+            watch::watch(&mut workers, Steering::default(), &mut meter, curve, &self.task.run_id, &mut |_| Ok(()))?;
+        let reading = meter.read()?;
+        workers.quit()?;
         self.account(&drained, 0.0, &reading, outcome);
         all_read(&drained)
     }
 
     /// Evicts the system's files from the page cache.
     fn evict(&self, row: &mut SummaryRow) -> Result<(), RunError> {
-        host::quiesce()?;
-        let left_pct = host::page_cache::evict(&self.setup.data_dir)?;
+        query::quiesce(&self.setup)?;
+        let left_pct = query::ask_storage(&self.setup, Query::Evict)?.into_iter().fold(0.0, f64::max);
         row.cached_pct = Some(left_pct);
         if left_pct > host::page_cache::CACHED_PCT_MAX {
             return Err(RunError::System(format!("{left_pct:.0} % of the files stayed in the page cache")));

@@ -6,6 +6,7 @@ use walrus_drivers::Server;
 use walrus_worker::protocol::{Drained, Job};
 
 use super::events::Timeline;
+use super::steering::Steering;
 use super::traffic::Traffic;
 use super::watch::{self, wait_ready};
 use super::worker::Worker;
@@ -41,35 +42,36 @@ impl Run<'_> {
     fn load_throttled(&self, server: &mut dyn Server, outcome: &mut Outcome) -> Result<Drained, RunError> {
         let case = &self.task.case;
         let run_id = &self.task.run_id;
-        let spec = self.spec(Job::Load(self.task.load.clone()));
-        let mut worker = Worker::spawn(&spec, None)?.watching(self.hosts.memory());
-        wait_ready(&worker)?;
-        host::quiesce()?;
-        self.hosts.throttle()?;
+        let mut workers = self.spawn(|_, load| Job::Load(load))?;
+        workers.wait_ready()?;
+        host::query::quiesce(&self.setup)?;
         let entries_before = server.as_cluster()?.raft_entries()?;
+        let crossed = self.hosts.throttle()?;
 
-        let mut meter = self.go(&mut worker, Some(server))?;
+        let mut meter = self.go(&mut workers, Some(server))?;
         let started = Instant::now();
         let cluster = server.as_cluster()?;
         let mut timeline = Timeline::new(self, started);
         let mut traffic = case.has_hosts().then(|| Traffic::start(self.hosts, run_id, started)).transpose()?;
-        let device = self.env.device.as_ref().filter(|_| case.kind == Kind::Wear);
         let mut warmed = None;
         let mut on_sample = |t_ms: u64| {
-            if warmed.is_none() && t_ms as f64 / 1e3 >= self.task.load.warmup_s {
-                warmed = device.map(|device| (Instant::now(), device.read().written_bytes));
+            if case.kind == Kind::Wear && warmed.is_none() && t_ms as f64 / 1e3 >= self.task.load.warmup_s {
+                warmed = Some((Instant::now(), self.written_bytes()?));
             }
             traffic.as_mut().map_or(Ok(()), Traffic::sample_if_due)?;
             timeline.advance(cluster)
         };
         on_sample(0)?;
-        let drained = watch::watch(&worker, &mut meter, &mut outcome.throughput, run_id, &mut on_sample)?;
+        let steering = Steering::new(&self.setup, &self.task.load);
+        let drained =
+            watch::watch(&mut workers, steering, &mut meter, &mut outcome.throughput, run_id, &mut on_sample)?;
 
-        outcome.summary.device_gb_per_day = device.zip(warmed).map(|(device, (since, before))| {
-            let bytes = device.read().written_bytes.saturating_sub(before);
-            bytes as f64 / 1e9 / since.elapsed().as_secs_f64() * DAY_S
-        });
-        self.account(&drained, 0.0, &meter.read(), outcome);
+        if let Some((since, before)) = warmed {
+            let bytes = self.written_bytes()?.saturating_sub(before);
+            outcome.summary.device_gb_per_day = Some(bytes as f64 / 1e9 / since.elapsed().as_secs_f64() * DAY_S);
+        }
+        self.account(&drained, 0.0, &meter.read()?, outcome);
+        self.hosts.account(crossed, drained.bytes, &mut outcome.summary)?;
         timeline.finish(outcome)?;
         if let Some(traffic) = traffic {
             traffic.finish(outcome, self.env.cores);
@@ -78,7 +80,7 @@ impl Run<'_> {
         let entries = cluster.raft_entries().ok().and_then(|entries| entries.checked_sub(entries_before));
         outcome.summary.raft_entries_per_million =
             entries.map(|count| count as f64 * 1e6 / drained.records.max(1) as f64);
-        worker.quit()?;
+        workers.quit()?;
 
         if case.read_back {
             self.read_back(drained.records, &mut outcome.summary)?;
@@ -86,12 +88,21 @@ impl Run<'_> {
         Ok(drained)
     }
 
+    /// Returns the bytes that the nodes' own disks have written, or else the device of the bench directory.
+    fn written_bytes(&self) -> Result<u64, RunError> {
+        if self.task.case.disk_bytes_per_s.is_some() {
+            return self.hosts.written_bytes();
+        }
+        let device = self.env.device.as_ref().ok_or_else(|| RunError::System("no device counts the writes".into()))?;
+        Ok(device.read().written_bytes)
+    }
+
     /// Reads all partitions at once over the throttled links.
     fn read_back(&self, records: u64, row: &mut SummaryRow) -> Result<(), RunError> {
         let threads = self.task.case.all_partitions() as u32;
-        let mut reader = Worker::spawn(&self.spec(Job::Read { records, threads, passes: 1 }), None)?;
+        let mut reader = Worker::spawn(&self.spec(Job::Read { records, threads }), None)?;
         wait_ready(&reader)?;
-        host::cores::pin_client(reader.pid())?;
+        host::cores::pin_client(reader.process().pid)?;
         self.hosts.await_idle_links()?;
 
         let sent_before = self.hosts.sent_bytes()?;

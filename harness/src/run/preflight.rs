@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use walrus_drivers::{Tools, registry};
 
+use walrus_ssh::check::Survey;
 use walrus_worker::meminfo;
 
 use crate::host::mount::{Mount, free_bytes};
 use crate::host::proc::MachineCpu;
 use crate::plan::profile::{natural_deployment, needs_warm_up};
 use crate::plan::{Block, Plan, settings};
+use crate::results::BUSY_WARNING;
 use crate::results::case::Case;
 use crate::run::{self, Env, Task, estimate, setup};
 
@@ -52,20 +54,28 @@ fn warning(text: String) -> Finding {
     Finding { is_fatal: false, text }
 }
 
-/// Checks the machine, each system's settings, and that each case fits.
-pub fn check(plan: &Plan, env: &Env) -> Vec<Finding> {
+/// Checks the machine, each system's settings, and that each case fits. With a `survey`, the brokers run on its hosts.
+pub fn check(plan: &Plan, env: &Env, survey: Option<&Survey>) -> Vec<Finding> {
     let descriptors_max = raise_descriptor_limit();
     let mut findings: Vec<Finding> = few_descriptors(descriptors_max).into_iter().chain(busy()).collect();
     // Remote clusters store nothing on this machine.
-    let is_local = env.tools.clusters.is_empty();
+    let is_local = env.tools.clusters.is_empty() && survey.is_none();
     if is_local {
         findings.extend([memory(plan), filesystem(&env.bench_dir)].into_iter().flatten());
+    }
+    if env.tools.clusters.is_empty() {
         findings.extend(profiles(plan, env.tools.systems_dir.as_deref()));
     }
 
+    findings.extend(survey.iter().flat_map(|survey| survey.warnings.iter().cloned().map(warning)));
+
     let mut problems = Vec::new();
     for block in &plan.blocks {
-        let of_disk = is_local.then(|| disk(estimate::of_block(plan, block).held_bytes, &env.bench_dir)).flatten();
+        let held_bytes = estimate::of_block(plan, block).held_bytes;
+        let of_disk = match survey {
+            Some(survey) => disk_of_hosts(held_bytes, &block.case, survey),
+            None => is_local.then(|| disk(held_bytes, &env.bench_dir)).flatten(),
+        };
         let of_size = size(block, is_local, meminfo::bytes("MemTotal"), descriptors_max);
         let found = of_size.or(of_disk).into_iter().chain(unknown_settings(block, env));
         problems.extend(found.map(|problem| block.places.locate(&problem)));
@@ -75,14 +85,26 @@ pub fn check(plan: &Plan, env: &Env) -> Vec<Finding> {
 }
 
 fn disk(held_bytes: f64, dir: &Path) -> Option<String> {
+    too_little_space(held_bytes, &dir.parent().unwrap_or(dir).display().to_string(), free_bytes(dir)?, "BENCH_DIR=")
+}
+
+fn disk_of_hosts(held_bytes: f64, case: &Case, survey: &Survey) -> Option<String> {
+    // No host stores more than one replica of a record.
+    let held_bytes = held_bytes / f64::from(case.replicas);
+    survey.brokers().take(case.all_nodes() as usize).find_map(|(entry, facts)| {
+        too_little_space(held_bytes, &format!("{} on {entry}", entry.dir()), facts.free_bytes()?, "`dir`")
+    })
+}
+
+/// Returns a problem if a directory is too small. `option` chooses another one.
+fn too_little_space(held_bytes: f64, dir: &str, free_bytes: u64, option: &str) -> Option<String> {
     let needed = held_bytes + 1e9;
-    let free = free_bytes(dir)? as f64;
+    let free = free_bytes as f64;
     (free < needed).then(|| {
         format!(
-            "a round needs up to {:.1} GB, but {} has {:.1} GB free; choose another directory with BENCH_DIR=, or write \
-             less, as with a lower `rate_per_s`, `round_s`, `retention_bytes` or `segment_bytes`",
+            "a round needs up to {:.1} GB, but {dir} has {:.1} GB free; choose another directory with {option}, or write \
+             less, as with a lower `rate_per_s`, `round_s`, `lag_bytes`, `retention_bytes` or `segment_bytes`",
             needed / 1e9,
-            dir.parent().unwrap_or(dir).display(),
             free / 1e9,
         )
     })
@@ -92,7 +114,7 @@ fn disk(held_bytes: f64, dir: &Path) -> Option<String> {
 fn size(block: &Block, is_local: bool, memory_bytes: u64, descriptors_max: u64) -> Option<String> {
     let case = &block.case;
     let clients = u64::from(case.producers) + case.consumers();
-    let has_jvm = block.rows.iter().any(|row| needs_warm_up(&row.system));
+    let has_jvm = is_local && block.rows.iter().any(|row| needs_warm_up(&row.system));
     let replicas = if is_local { case.partition_replicas() } else { 0 };
     let streams = case.all_partitions() * u64::from(case.producers.div_ceil(case.topics) + case.groups);
     let remedy = "lower `topics`, `partitions`, `producers`, `groups`, `members` or `nodes`";
@@ -186,7 +208,7 @@ fn busy() -> Option<Finding> {
     let busy_pct = MachineCpu::read().busy_pct_since(before);
     (busy_pct > BUSY_PCT_MAX).then(|| {
         warning(format!(
-            "the machine is busy ({busy_pct:.0} % CPU usage), which will distort the results; stop other programs"
+            "{BUSY_WARNING} ({busy_pct:.0} % CPU usage), which will distort the results; stop other programs"
         ))
     })
 }

@@ -204,8 +204,9 @@ fn system_settings(env: &Env) -> BTreeMap<String, Value> {
         // The fingerprint then prevents resuming a run with another cluster or replication factor. A checksum
         // stands for the addresses, because the settings are published.
         let checksum = |text: &str| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, text.as_bytes());
-        let remote =
-            cluster.map(|cluster| json!({ "bootstrap": checksum(&cluster.bootstrap), "replicas": cluster.replicas }));
+        let remote = cluster.map(|cluster| {
+            json!({ "bootstrap": checksum(&cluster.bootstrap), "protocol": cluster.protocol, "replicas": cluster.replicas })
+        });
         Some((name.to_owned(), remote.map_or_else(|| json!(table), |remote| json!([remote, table]))))
     };
     systems(env).iter().filter_map(|system| of(system.name())).collect()

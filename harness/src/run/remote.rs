@@ -64,6 +64,7 @@ impl Run<'_> {
             seconds,
             payload_bytes,
             is_burst: false,
+            lag_bytes: None,
             has_ramp: false,
             fills_retention: false,
             quiet_per_s: None,

@@ -3,15 +3,14 @@
 use walrus_drivers::walrus::BASELINE;
 use walrus_drivers::{Ceiling, Durability, Guarantees};
 
+use super::steering::WAIT_S_MAX;
 use super::{Outcome, Run, Task};
 use crate::host::meter::Reading;
-use crate::host::proc::Device;
 use crate::results::case::{Case, Kind};
 use crate::results::csv::{LatencyRow, SummaryRow, ThroughputRow, Twin};
 use crate::results::flags::Flag;
-use walrus_worker::histogram;
-use walrus_worker::protocol::{Drained, Load};
-use walrus_worker::ramp::{Totals, WAIT_S_MAX};
+use walrus_worker::histogram::PERCENTILES;
+use walrus_worker::protocol::{Drained, Load, Totals};
 use walrus_worker::verify::Verification;
 
 /// A fixed-rate run saturates the machine if client and server together use more than this share of its cores.
@@ -33,6 +32,7 @@ impl Run<'_> {
         // A short run may be over within its first interval.
         row.peak_records_per_s = peak(&outcome.throughput).map(|best| best.max(row.records_per_s));
         row.ramp_s = drained.ramp.map(|ramp| ramp.seconds);
+        row.drain_per_s = row.drain_per_s.or(drained.drain_per_s);
         row.settle_s = settle_s;
         row.rejected_records = drained.rejected;
         latencies(row, drained);
@@ -43,42 +43,42 @@ impl Run<'_> {
             reading.fill_slow_fsync(row);
         }
 
-        if is_saturated(row, self.env.cores) {
+        let has_full_host = reading.hosts.as_ref().map(|hosts| hosts.is_any_full && task.case.kind.has_rate());
+        if has_full_host.unwrap_or_else(|| is_saturated(row, self.env.cores)) {
             row.flags.add(Flag::Saturated);
         }
         if let Some(flag) = limit(&task.load, task.case.kind, drained) {
             row.flags.add(flag);
         }
         if task.case.durability == Durability::Synced {
-            self.require_flushes(row);
+            require_flushes(row, reading.is_flush_counted);
         }
 
         let achieved_per_s = row.records_per_s;
-        outcome.latencies = drained
-            .latency_us
-            .iter()
-            .map(|&(percentile, latency_us)| LatencyRow {
+        outcome.hosts = reading.hosts.as_ref().map_or_default(|hosts| hosts.rows(&task.run_id));
+        let at = |percentile| {
+            Some(LatencyRow {
                 run_id: task.run_id.clone(),
                 offered_per_s: task.load.rate_per_s,
                 achieved_per_s,
                 percentile,
-                latency_us,
+                latency_us: drained.result_latencies().at_us(percentile)?,
             })
-            .collect();
+        };
+        outcome.latencies = PERCENTILES.into_iter().filter_map(at).collect();
     }
+}
 
-    /// Fails a synced row if the device saw no flush, provided that the device counts flushes reliably.
-    fn require_flushes(&self, row: &mut SummaryRow) {
-        let Some(flushes) = row.device_flushes else { return };
-        let is_counted = self.env.device.as_ref().is_some_and(Device::counts_every_flush);
-        if flushes == 0 && !is_counted {
-            return;
-        }
-        row.flushes_per_1000_records = Some(flushes as f64 * 1000.0 / row.records_acked.max(1) as f64);
-        if flushes == 0 && row.error.is_empty() && row.ceiling != Some(Ceiling::Generator) {
-            row.error = "the device saw no flush, so the writes were not fsynced".into();
-            row.flags.add(Flag::Disproved);
-        }
+/// Fails a synced row if the device saw no flush, provided that the device counts flushes reliably.
+fn require_flushes(row: &mut SummaryRow, is_counted: bool) {
+    let Some(flushes) = row.device_flushes else { return };
+    if flushes == 0 && !is_counted {
+        return;
+    }
+    row.flushes_per_1000_records = Some(flushes as f64 * 1000.0 / row.records_acked.max(1) as f64);
+    if flushes == 0 && row.error.is_empty() && row.ceiling != Some(Ceiling::Generator) {
+        row.error = "the device saw no flush, so the writes were not fsynced".into();
+        row.flags.add(Flag::Disproved);
     }
 }
 
@@ -94,7 +94,9 @@ fn measured_nothing(case: &Case, drained: &Drained) -> Option<String> {
     } else if rejected > records / RECORDS_PER_REJECTED && !may_reject {
         let remedy = if case.has_hosts() { "; raise disk_bytes, or lower window_bytes on slow devices" } else { "" };
         Some(format!("{rejected} records were rejected, and only {records} acknowledged{remedy}"))
-    } else if case.kind.is_end_to_end() && drained.latency_us.is_empty() {
+    } else if case.kind == Kind::CatchUp && drained.drain_per_s.is_none() {
+        Some("the writes were too slow to build up the lag in time; lower rate_per_s".into())
+    } else if case.kind.is_steady() && drained.result_latencies().at_us(50.0).is_none() {
         Some("no record was sent after the warm-up; raise rate_per_s or round_s".into())
     } else {
         None
@@ -129,12 +131,14 @@ fn rates(row: &mut SummaryRow, drained: &Drained) {
 }
 
 fn latencies(row: &mut SummaryRow, drained: &Drained) {
-    row.p50_us = histogram::at(&drained.latency_us, 50.0);
-    row.p99_us = histogram::at(&drained.latency_us, 99.0);
-    row.p999_us = histogram::at(&drained.latency_us, 99.9);
-    row.p9999_us = histogram::at(&drained.latency_us, 99.99);
-    row.quiet_p99_us = drained.quiet_p99_us;
-    row.late_p99_us = histogram::at(&drained.lateness_us, 99.0);
+    let result = drained.result_latencies();
+    row.p50_us = result.at_us(50.0);
+    row.p99_us = result.at_us(99.0);
+    row.p999_us = result.at_us(99.9);
+    row.p9999_us = result.at_us(99.99);
+    row.ack_p50_us = drained.end_to_end.as_ref().and(drained.latencies.at_us(50.0));
+    row.quiet_p99_us = drained.quiet.at_us(99.0);
+    row.late_p99_us = drained.lateness.at_us(99.0);
     row.gap_ms = drained.longest_pause_ms;
 }
 
@@ -161,11 +165,15 @@ fn limit(load: &Load, kind: Kind, drained: &Drained) -> Option<Flag> {
         let extra_s = drained.duration_s - ramp.seconds - load.seconds.unwrap_or(0.0);
         return (ramp.seconds.max(extra_s) >= WAIT_S_MAX).then_some(Flag::TimeLimit);
     }
+    if kind == Kind::CatchUp {
+        return (drained.duration_s >= load.length_s() - 0.1).then_some(Flag::TimeLimit);
+    }
     if matches!(kind, Kind::Compaction | Kind::Queue) {
         return None;
     }
     if matches!(kind, Kind::Timed | Kind::Footprint) {
-        return load.seconds.is_some_and(|seconds| drained.duration_s < 0.95 * seconds).then_some(Flag::DiskLimit);
+        let shortest_s = drained.parts.iter().map(|part| part.duration_s).fold(drained.duration_s, f64::min);
+        return load.seconds.is_some_and(|seconds| shortest_s < 0.95 * seconds).then_some(Flag::DiskLimit);
     }
     load.payload_bytes.is_some_and(|bytes| drained.bytes < bytes / 100 * 95).then_some(Flag::TimeLimit)
 }
@@ -259,6 +267,10 @@ mod tests {
         assert_eq!(ended(Kind::Timed, 990, 8.0), None);
         assert_eq!(ended(Kind::Burst, 900, 8.0), Some(Flag::TimeLimit));
         assert_eq!(ended(Kind::Burst, 1000, 5.0), None);
+
+        let one_ended_early =
+            Drained::merge([8.0, 5.0].map(|duration_s| Drained { duration_s, ..Drained::default() }).into());
+        assert_eq!(limit(&load, Kind::Timed, &one_ended_early), Some(Flag::DiskLimit));
     }
 
     #[test]

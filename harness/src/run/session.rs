@@ -15,10 +15,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 use walrus_drivers::registry;
 
 use crate::error::{RunError, check_stop};
+use crate::plan::division::Division;
 use crate::plan::order::Order;
 use crate::plan::profile::RowName;
-use crate::plan::{Block, Plan};
-use crate::results::csv::{CsvError, LatencyRow, NodeRow, SummaryRow, ThroughputRow};
+use crate::plan::{Block, Plan, search};
+use crate::results::csv::{CsvError, HostRow, LatencyRow, NodeRow, SummaryRow, ThroughputRow};
 use crate::results::events::EventRow;
 use crate::results::flags::Flag;
 use crate::results::{csv, labels};
@@ -113,11 +114,10 @@ impl<'a> Session<'a> {
                 provenance::record_raw_settings(&self.out, &self.env).map_err(RunError::from)?;
             }
             let ran_before = self.ran;
-            for round in 1..=block.rounds {
-                self.run_round(block, round)?;
-                if (index, round) == (0, 1) && block.rounds > 1 && self.ran > 0 {
-                    self.log_update(progress::first_chart(&self.out));
-                }
+            if block.case.search_rate {
+                self.run_search(block)?;
+            } else {
+                self.run_rounds(block, index == 0)?;
             }
             if let Some(last_row) = self.rows.last().filter(|_| self.ran > ran_before) {
                 self.log_update(progress::after_block(self.plan, index, &self.out, last_row, self.pace));
@@ -126,6 +126,25 @@ impl<'a> Session<'a> {
         self.run_survival()?;
         self.progress.finish_and_clear();
         Ok(self.rows)
+    }
+
+    fn run_rounds(&mut self, block: &Block, is_first: bool) -> Result<(), SessionError> {
+        for round in 1..=block.rounds {
+            self.run_round(block, round)?;
+            if is_first && round == 1 && block.rounds > 1 && self.ran > 0 {
+                self.log_update(progress::first_chart(&self.out));
+            }
+        }
+        Ok(())
+    }
+
+    fn run_search(&mut self, block: &Block) -> Result<(), SessionError> {
+        let mut tried = Vec::new();
+        while let Some(rate) = search::next_rate(block, &tried, &self.rows) {
+            self.run_rounds(&search::step(block, rate), false)?;
+            tried.push(rate);
+        }
+        Ok(())
     }
 
     /// Estimates the seconds needed for the remaining runs.
@@ -207,10 +226,17 @@ impl<'a> Session<'a> {
     }
 
     fn task(&self, block: &Block, row: &RowName, round: u32, place: &str) -> Task {
+        let client_hosts = self.env.testbed.as_ref().map_or(1, |testbed| testbed.file().clients().len() as u32);
+        let division = Division::of(&block.case, client_hosts);
+        let flags = [
+            self.plan.fits_in_cache(&block.case).then_some(Flag::FitsInCache),
+            (division.hosts() < client_hosts).then_some(Flag::FewerClients),
+        ];
         Task {
             load: self.plan.load(&block.case, row),
+            division,
             backlog_bytes: self.plan.backlog_bytes(&block.case),
-            flags: self.plan.fits_in_cache(&block.case).then_some(Flag::FitsInCache).into_iter().collect(),
+            flags: flags.into_iter().flatten().collect(),
             ..Task::new(block, row, round, place)
         }
     }
@@ -225,7 +251,9 @@ impl<'a> Session<'a> {
         }
         let shares = |other: &Block, other_row: &RowName| other.broker(other_row) == block.broker(row);
         let mut later_blocks = self.plan.blocks.iter().skip_while(|other| !std::ptr::eq(*other, block)).skip(1);
+        // Any step of a search may be followed by another, which would need a new warm-up.
         writes(block)
+            && !block.case.search_rate
             && !later.any(|other| shares(block, other))
             && !later_blocks.any(|other| writes(other) && other.rows.iter().any(|row| shares(other, row)))
     }
@@ -270,7 +298,7 @@ impl<'a> Session<'a> {
         self.ran += 1;
         self.done_s += estimated_s;
         self.progress.set_position(ticks(self.done_s));
-        Ok(())
+        walrus_ssh::first_loss().map_or(Ok(()), |loss| Err(RunError::HostLost(loss.to_string()).into()))
     }
 
     /// Returns true if the run has a final result. A violated guarantee or memory limit is final and is not retried.
@@ -287,6 +315,7 @@ impl<'a> Session<'a> {
             csv::retain(&self.out.join(csv::THROUGHPUT_FILE), |row: &ThroughputRow| row.run_id != *run_id)?;
             csv::retain(&self.out.join(csv::LATENCY_FILE), |row: &LatencyRow| row.run_id != *run_id)?;
             csv::retain(&self.out.join(csv::NODES_FILE), |row: &NodeRow| row.run_id != *run_id)?;
+            csv::retain(&self.out.join(csv::HOSTS_FILE), |row: &HostRow| row.run_id != *run_id)?;
             csv::retain(&self.out.join(csv::EVENTS_FILE), |row: &EventRow| row.run_id != *run_id)?;
         }
 
@@ -294,6 +323,9 @@ impl<'a> Session<'a> {
         csv::append(&self.out.join(csv::LATENCY_FILE), &outcome.latencies)?;
         if !outcome.nodes.is_empty() {
             csv::append(&self.out.join(csv::NODES_FILE), &outcome.nodes)?;
+        }
+        if !outcome.hosts.is_empty() {
+            csv::append(&self.out.join(csv::HOSTS_FILE), &outcome.hosts)?;
         }
         if !outcome.events.is_empty() {
             csv::append(&self.out.join(csv::EVENTS_FILE), &outcome.events)?;

@@ -13,7 +13,7 @@ use crate::results::case::{Case, Kind};
 const JVM_OWN_MB: u64 = 128;
 const HEAP_MB_MIN: u64 = 32;
 
-/// Returns the setup for a task. The caller sets the hosts and the endpoint, and for a shared server the topics.
+/// Returns the setup for a task. The caller sets modelled hosts and the endpoint, and for a shared server the topics.
 pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
     let case = &task.case;
     let cluster = env.tools.clusters.iter().find(|cluster| cluster.name == task.row.system);
@@ -33,13 +33,18 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
 
     // The quiet topic is the last one, and has a producer of its own.
     let quiet = u32::from(task.load.quiet_per_s.is_some());
+    let testbed = env.testbed.as_deref();
+    let hosts = testbed.map_or_default(|testbed| testbed.hosts_of(case));
+    let has_racks = case.zones.is_some() || hosts.iter().any(|host| host.rack.is_some());
+    let modelled_client_rack = case.zones.map(|_| case.client_zone.unwrap_or_default().into());
     let balanced = || {
         let weights = Assignment::new(case.producers, case.topics, case.partitions, case.key_skew()).weights();
-        placement::balanced(&weights, case.nodes, case.replicas, &[])
+        placement::balanced(case, &hosts, &weights, case.nodes, &[])
     };
+    let (topics, partitions) = task.division.topics_and_partitions(case);
     Ok(Setup {
         data_dir: env.bench_dir.join("run"),
-        topics: (0..case.topics + quiet).map(|topic| format!("bench-{topic}")).collect(),
+        topics: (0..topics + quiet).map(|topic| format!("bench-{topic}")).collect(),
         durability: case.durability,
         producers: case.producers + quiet,
         one_in_flight: case.is_one_in_flight(),
@@ -50,14 +55,19 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
         endpoint: cluster.map(|cluster| cluster.bootstrap.clone()),
         nodes: case.nodes,
         spare_nodes: case.all_nodes() - case.nodes,
-        hosts: Vec::new(),
-        replica_sets: if case.has_own_cluster() { balanced() } else { Vec::new() },
+        client_rack: testbed.map_or(modelled_client_rack, |testbed| testbed.file().clients()[0].zone().map(Into::into)),
+        leader_rack: case.leader_zone.map(Into::into),
+        replica_sets: if case.has_own_cluster() || has_racks { balanced() } else { Vec::new() },
+        hosts,
         replicas: cluster.map_or(case.replicas, |cluster| cluster.replicas),
-        partitions: case.partitions,
+        first_partition: 0,
+        partitions,
         has_keys: case.keys.is_some(),
         key_skew: case.key_skew(),
+        sticky_records: case.sticky_records(),
         codec: case.codec,
         assignor: case.assignor,
+        commits_each_poll: case.commit_each_poll,
         retention_bytes: case.retention_bytes,
         segment_bytes: case.segment_bytes,
         security_dir: case.tls.then(|| env.bench_dir.join("security")),
@@ -69,7 +79,7 @@ pub(super) fn setup(env: &Env, task: &Task) -> Result<Setup, RunError> {
 
 /// Adds those of the case's further settings that concern the row, under the names that its driver uses.
 fn add_further_settings(settings: &mut toml::Table, task: &Task) {
-    let server = registry::driver(&task.row.system).map(|driver| driver.server_name().to_owned()).unwrap_or_default();
+    let server = registry::driver(&task.row.system).map_or_default(|driver| driver.server_name().to_owned());
     if let Some(bytes) = task.case.memory_bytes.filter(|_| server == "kafka") {
         let heap_mb = ((bytes >> 20).saturating_sub(JVM_OWN_MB) / 2).max(HEAP_MB_MIN);
         settings.insert("heap_mb".to_owned(), heap_mb.cast_signed().into());
@@ -83,6 +93,9 @@ fn add_further_settings(settings: &mut toml::Table, task: &Task) {
                 settings.insert(name.to_owned(), value);
             }
             ("kafka", name) if server == "kafka" => settings.extend([(format!("broker.{name}"), value)]),
+            ("walrus", name @ "rotation") if server.starts_with("walrus") => {
+                settings.extend([(name.to_owned(), value)]);
+            }
             ("walrus", flag) if server.starts_with("walrus") => {
                 if let toml::Value::Table(flags) = settings.entry("server").or_insert(toml::Table::new().into()) {
                     flags.insert(flag.replace('-', "_"), value);
@@ -96,8 +109,8 @@ fn add_further_settings(settings: &mut toml::Table, task: &Task) {
 /// Returns the settings that the system's file has for the task.
 fn system_settings(env: &Env, task: &Task, is_remote: bool) -> Result<toml::Table, RunError> {
     let Task { row, case, .. } = task;
-    let mut words = row.words();
-    words.extend(subtables(case));
+    // A later table overrides an earlier one, and the row is more specific than the case.
+    let words: Vec<String> = subtables(case, env.testbed.is_some()).chain(row.words()).collect();
     let dir = env.tools.systems_dir.as_deref();
     let of = |system| settings::for_row(dir, system, &words, case.durability, case.latency_settings);
 
@@ -117,9 +130,10 @@ fn system_settings(env: &Env, task: &Task, is_remote: bool) -> Result<toml::Tabl
 }
 
 /// Returns the names of the subtables that apply to a case, besides those of the variant.
-fn subtables(case: &Case) -> impl Iterator<Item = String> {
+fn subtables(case: &Case, is_on_hosts: bool) -> impl Iterator<Item = String> {
     let subtables = [
         ("cluster", case.all_nodes() > 1),
+        ("hosts", case.all_nodes() > 1 && is_on_hosts),
         ("throttled", case.kind.is_throttled()),
         ("limited", case.memory_bytes.is_some()),
         ("read", case.kind.is_read()),
@@ -183,6 +197,23 @@ mod tests {
             settings.retain(|_, value| value.to_string().split(' ').any(|word| word.trim_end_matches(',') == "77"));
             assert_eq!(settings.keys().collect::<Vec<_>>(), expected);
         }
+    }
+
+    #[test]
+    fn a_trial_overrides_the_settings_of_a_cluster_and_both_brokers_get_the_same_client() {
+        let setting = |row, key: &str| setup_of("distance-throughput", row).settings[key].as_integer();
+        let fetch_bytes = ["kafka/tuned", "kafka/wide-tuned"].map(|row| setting(row, "broker.replica.fetch.max.bytes"));
+        assert_eq!(fetch_bytes, [Some(8 << 20), Some(64 << 20)]);
+        for row in ["kafka/pipelined-tuned", "walrus-kafka/pipelined-tuned"] {
+            assert_eq!(setting(row, "producer.max.in.flight.requests.per.connection"), Some(5), "{row}");
+        }
+    }
+
+    #[test]
+    fn the_rotation_is_a_setting_of_walruss_topics_and_no_flag() {
+        let case = Case::default().with("walrus.rotation", &"load".into()).unwrap();
+        assert_eq!(setup_with(case.clone(), "walrus-kafka/tuned").settings["rotation"].as_str(), Some("load"));
+        assert!(!setup_with(case, "kafka/tuned").settings.contains_key("rotation"));
     }
 
     #[test]

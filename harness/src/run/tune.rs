@@ -2,6 +2,7 @@
 
 use crate::error::{RunError, check_stop};
 use crate::plan::Plan;
+use crate::plan::division::Division;
 use crate::plan::profile::RowName;
 use crate::results::case::Case;
 use crate::results::flags::Flags;
@@ -56,6 +57,7 @@ fn trial_task(workload: &str, case: &Case, row: RowName, seconds: f64) -> Task {
             payload_bytes: Some(TRIAL_BYTES),
             ..Load::default()
         },
+        division: Division::default(),
         backlog_bytes: 0,
         flags: Flags::default(),
     }

@@ -5,10 +5,14 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use tempfile::TempDir;
 use walrus_drivers::{Server, Setup, System};
+use walrus_faults::ThrottledLink;
+use walrus_ssh::SshHost;
 
 use crate::error::RunError;
 use crate::results::case::Kind;
@@ -30,21 +34,23 @@ pub struct Running {
     rehearsed: HashSet<String>,
     /// Removed on drop, including after an error.
     data_dir: TempDir,
+    /// The other machines that have such a directory.
+    hosts: Vec<Arc<SshHost>>,
 }
 
 impl Running {
-    fn signal(&self, signal: libc::c_int) {
-        for pid in self.server.iter().flat_map(|server| server.pids()) {
-            // SAFETY: passes no memory. The process is a child that has not been reaped, so its id is still its own.
-            unsafe { libc::kill(pid.cast_signed(), signal) };
-        }
+    fn signal(&mut self, signal: libc::c_int) -> Result<(), RunError> {
+        Ok(self.server.as_mut().map_or(Ok(()), |server| server.signal(signal))?)
     }
 }
 
 impl Drop for Running {
     /// Kills the server: its data is about to be removed, and a suspended process would not react to SIGTERM.
     fn drop(&mut self) {
-        self.signal(libc::SIGKILL);
+        // Both fail only on a lost host, which cleans up by itself.
+        let _ = self.signal(libc::SIGKILL);
+        self.server = None;
+        self.hosts.iter().for_each(|host| drop(host.remove_data_dir(self.data_dir.path())));
     }
 }
 
@@ -52,6 +58,8 @@ impl Drop for Running {
 pub struct WarmServers {
     dir: PathBuf,
     suspended: Vec<Running>,
+    /// The links of all nodes so far, by id. Every run reuses them, because suspended servers live behind them.
+    pub links: Vec<Rc<ThrottledLink>>,
     pub warm_up: WarmUp,
     runs: u32,
 }
@@ -59,7 +67,7 @@ pub struct WarmServers {
 impl WarmServers {
     /// Creates an empty set whose servers store their data under `dir`.
     pub fn new(dir: &Path, warm_up: WarmUp) -> WarmServers {
-        WarmServers { dir: dir.to_owned(), suspended: Vec::new(), warm_up, runs: 0 }
+        WarmServers { dir: dir.to_owned(), suspended: Vec::new(), links: Vec::new(), warm_up, runs: 0 }
     }
 
     /// Returns topic names that no earlier run has used.
@@ -78,7 +86,7 @@ impl WarmServers {
             Some(index) => self.suspended.remove(index),
             None => self.start(system, setup, key)?,
         };
-        running.signal(libc::SIGCONT);
+        running.signal(libc::SIGCONT)?;
         let server = running.server.as_deref().ok_or_else(|| RunError::System("the system has no server".into()))?;
         setup.data_dir = running.data_dir.path().to_owned();
         setup.endpoint = Some(server.endpoint().to_owned());
@@ -97,7 +105,7 @@ impl WarmServers {
         running.warmed_s = 0.0;
         if running.rehearsed.insert(own.key()) {
             self.warm_up.rehearse(system, server, &[own])?;
-            await_deletion(&setup.data_dir)?;
+            await_deletion(setup)?;
             running.warmed_s = started.elapsed().as_secs_f64();
         }
         Ok(running)
@@ -109,22 +117,24 @@ impl WarmServers {
         if key.is_some() {
             setup.variant.push(walrus_drivers::SUSPENDABLE.to_owned());
         }
-        let server = system.start(&setup)?;
-        Ok(Running { server, warmed_s: 0.0, key, rehearsed: HashSet::new(), data_dir })
+        let hosts = setup.ssh_hosts();
+        let mut running = Running { server: None, warmed_s: 0.0, key, rehearsed: HashSet::new(), data_dir, hosts };
+        running.server = system.start(&setup)?;
+        Ok(running)
     }
 
     /// Removes the run's topics and suspends the server. Ends it instead if the run has killed a process, which
     /// undoes the warm-up, or if it cannot remove topics.
     pub fn release(
         &mut self,
-        running: Running,
+        mut running: Running,
         system: &dyn System,
         setup: &Setup,
         task: &Task,
     ) -> Result<(), RunError> {
         if running.key.is_some() && !task.kill && remove_topics(system, setup).is_ok() {
-            await_deletion(&setup.data_dir)?;
-            running.signal(libc::SIGSTOP);
+            await_deletion(setup)?;
+            running.signal(libc::SIGSTOP)?;
             self.suspended.push(running);
         }
         Ok(())

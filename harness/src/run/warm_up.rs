@@ -8,14 +8,13 @@
 //!                 from every kind of client    once per server and load
 //! ```
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use walrus_drivers::{Codec, Durability, Queue, Server, Setup, System, Usage};
 
 use crate::error::{RunError, check_stop};
-use crate::host::jit::{self, Jit};
-use crate::host::{cores, proc};
+use crate::host::query::{self, Counters, Query};
+use crate::host::{cores, jit, proc};
 use crate::results::case::{Case, Kind};
 use crate::run::watch::{WORKER_TIMEOUT, wait_ready};
 use crate::run::worker::Worker;
@@ -58,6 +57,8 @@ pub struct Part {
     command: Option<Vec<String>>,
     /// The stored bytes to compact after the load, if the row compacts.
     compacted_bytes: Option<u64>,
+    /// Whether the records are read after the load, as in the row.
+    is_read: bool,
 }
 
 impl Part {
@@ -70,13 +71,14 @@ impl Part {
         let load = Load {
             payload_bytes,
             members,
+            lag_bytes: None,
             has_ramp: false,
             fills_retention: false,
             quiet_per_s: None,
             pauses_after_s: None,
             ..load
         };
-        Part { spec: spec(system, setup, Job::Load(load)), command: None, compacted_bytes: None }
+        Part { spec: spec(system, setup, Job::Load(load)), command: None, compacted_bytes: None, is_read: false }
     }
 
     /// Adds keys, partitions, idempotence, lz4 and a consumer group to a plain client.
@@ -122,7 +124,9 @@ impl WarmUp {
         let windows = if is_slow_to_start { LONG_WINDOWS } else { 1.0 };
         let warmup_s = task.load.warmup_s - f64::from(case.extra_warmup_s);
         let load = Load { seconds: Some(windows * self.window_s), warmup_s, ..task.load.clone() };
-        let mut part = Part { command: system.worker_command(setup)?, ..Part::new(system, setup.clone(), load, "own") };
+        let mut part =
+            Part { command: system.worker_command(setup, None)?, ..Part::new(system, setup.clone(), load, "own") };
+        part.is_read = case.kind.is_read();
         if let Some(bytes) = task.case.compacted_stored_bytes() {
             part.spec.job = Job::Load(task.load.clone());
             part.compacted_bytes = Some(bytes);
@@ -159,6 +163,7 @@ impl WarmUp {
             durability: Durability::PageCache,
             has_keys: false,
             key_skew: None,
+            sticky_records: None,
             codec: None,
             assignor: None,
             one_in_flight: true,
@@ -202,24 +207,40 @@ fn round(system: &dyn System, server: &dyn Server, parts: &[Part]) -> Result<(Op
     let mut workers: Vec<Worker> = parts.iter().map(spawn).collect::<Result<_, _>>()?;
     for worker in &workers {
         wait_ready(worker)?;
-        cores::pin_client(worker.pid())?;
-        for tid in proc::thread_cpu(worker.pid()).into_keys() {
+        cores::pin_client(worker.process().pid)?;
+        for tid in proc::thread_cpu(worker.process().pid).into_keys() {
             // SAFETY: passes no memory. A failure only makes the warm-up longer.
             unsafe { libc::setpriority(libc::PRIO_PROCESS, tid, CLIENT_NICE) };
         }
     }
     let started = Instant::now();
-    let jit = Jit::start(&server.pids());
+    let before = Counters::read(&server.processes())?;
     workers.iter_mut().try_for_each(|worker| worker.send("go"))?;
-    for worker in &workers {
-        while !matches!(worker.receive(WORKER_TIMEOUT, "warming up the server")?, Event::Drained(_)) {}
+    for (worker, part) in workers.iter().zip(parts) {
+        let records = drain(worker)?;
+        if part.is_read {
+            let job = Job::Read { records, threads: part.spec.setup.topics.len() as u32 };
+            let mut reader = Worker::spawn(&spec(system, part.spec.setup.clone(), job), None)?;
+            wait_ready(&reader)?;
+            reader.send("go")?;
+            drain(&reader)?;
+        }
     }
     let jit_pct = if let [Part { spec, compacted_bytes: Some(bytes), .. }] = parts {
         compaction::compact(system, &spec.setup, server, *bytes, None)?.1.jit_pct
     } else {
-        jit.busiest_pct()
+        jit::busiest_pct(&before, &Counters::read(&server.processes())?)
     };
     Ok((jit_pct, started.elapsed().as_secs_f64()))
+}
+
+/// Waits for the end of a worker's job, and returns the records that it has written or read.
+fn drain(worker: &Worker) -> Result<u64, RunError> {
+    loop {
+        if let Event::Drained(drained) = worker.receive(WORKER_TIMEOUT, "warming up the server")? {
+            return Ok(drained.records);
+        }
+    }
 }
 
 /// Removes the topics of the setup from the running server.
@@ -230,15 +251,9 @@ pub fn remove_topics(system: &dyn System, setup: &Setup) -> Result<(), RunError>
 }
 
 /// Waits until the server has deleted the files of all removed topics, so that the next row does not pay for that.
-pub fn await_deletion(data_dir: &Path) -> Result<(), RunError> {
-    fn has_topics(dir: &Path) -> bool {
-        std::fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            name.starts_with("warm-") || name.starts_with("bench-") || has_topics(&entry.path())
-        })
-    }
+pub fn await_deletion(setup: &Setup) -> Result<(), RunError> {
     let deadline = Instant::now() + DELETION_TIMEOUT;
-    while has_topics(data_dir) && Instant::now() < deadline {
+    while query::ask_storage(setup, Query::HasTopics)?.contains(&true) && Instant::now() < deadline {
         check_stop()?;
         std::thread::sleep(Duration::from_millis(20));
     }

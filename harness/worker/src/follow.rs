@@ -39,6 +39,7 @@ pub(super) struct Followers {
     /// Records by which a producer may be ahead in a partition, if there is a limit.
     lead_max: Option<u64>,
     pub(super) schedule: OnceLock<Schedule>,
+    is_paused: AtomicBool,
     is_stopped: AtomicBool,
 }
 
@@ -83,6 +84,7 @@ impl Followers {
             lead_max: has_limit.then(|| lag_bytes / producers / load.record_bytes.max as u64),
             assignment,
             schedule: OnceLock::new(),
+            is_paused: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
         }
     }
@@ -117,7 +119,12 @@ impl Followers {
         };
         let mut latencies = Latencies::default();
         let mut has_records = false;
+        let mut is_paused = false;
         while !self.is_stopped() {
+            if is_paused != self.is_paused.load(Relaxed) {
+                is_paused = !is_paused;
+                member.set_paused(is_paused)?;
+            }
             if !has_records {
                 self.assigned[consumer].store(member.assigned(), Relaxed);
             }
@@ -152,18 +159,30 @@ impl Followers {
 
     /// Waits until the consumers have reached the last acknowledged records, or no longer receive any.
     pub(super) fn catch_up(&self, acked_sets: &[AckedSet]) {
+        self.set_paused(false);
         let all = || self.partitions.iter().flatten();
         all().for_each(|followed| followed.verifier().learn(acked_sets));
         let mut seen = 0;
         let mut seen_at = Instant::now();
         while !self.is_stopped() && seen_at.elapsed() < IDLE_TIMEOUT && !all().all(|one| one.verifier().is_complete()) {
             std::thread::sleep(POLL_INTERVAL);
-            let records = all().flat_map(|followed| &followed.reached).map(|reached| reached.load(Relaxed)).sum();
+            let records = self.read_records().sum();
             if records > seen {
                 seen = records;
                 seen_at = Instant::now();
             }
         }
+    }
+
+    /// Returns the number of records that each group has read.
+    pub(super) fn read_records(&self) -> impl Iterator<Item = u64> {
+        let of_partition =
+            |followed: &Followed| followed.reached.iter().map(|reached| reached.load(Relaxed)).sum::<u64>();
+        self.partitions.iter().map(move |group| group.iter().map(of_partition).sum())
+    }
+
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Relaxed);
     }
 
     pub(super) fn stop(&self) {

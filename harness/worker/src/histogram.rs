@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use serde::{Deserialize, Serialize};
 
 /// Percentiles that are written to `latency.csv`.
 pub const PERCENTILES: [f64; 14] =
@@ -11,14 +12,34 @@ pub const PERCENTILES: [f64; 14] =
 /// One hour. Longer latencies are clamped to it.
 const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
 
+/// Pairs of a latency in ns and the number of records that had it.
+type Counts = Vec<(u64, u64)>;
+
 /// A latency histogram with three significant digits.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(from = "Counts", into = "Counts")]
 pub struct Latencies(Histogram<u64>);
 
 impl Default for Latencies {
     fn default() -> Self {
         // Cannot fail: the bounds are constants that satisfy `2 * low <= high`.
         Latencies(Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3).expect("constant bounds"))
+    }
+}
+
+impl From<Counts> for Latencies {
+    fn from(counts: Counts) -> Latencies {
+        let mut latencies = Latencies::default();
+        for (latency_ns, count) in counts {
+            latencies.0.saturating_record_n(latency_ns, count);
+        }
+        latencies
+    }
+}
+
+impl From<Latencies> for Counts {
+    fn from(latencies: Latencies) -> Counts {
+        latencies.0.iter_recorded().map(|bucket| (bucket.value_iterated_to(), bucket.count_at_value())).collect()
     }
 }
 
@@ -33,17 +54,8 @@ impl Latencies {
         self.0.add(&other.0).expect("same bounds");
     }
 
-    /// Returns `(percentile, µs)` for each of [`PERCENTILES`], or an empty list if nothing was recorded.
-    pub fn percentiles_us(&self) -> Vec<(f64, f64)> {
-        if self.0.is_empty() {
-            return Vec::new();
-        }
-        let at = |p: f64| (p, self.0.value_at_percentile(p) as f64 / 1000.0);
-        PERCENTILES.into_iter().map(at).collect()
+    /// Returns the latency in µs at `percentile` (0–100), or `None` if nothing was recorded.
+    pub fn at_us(&self, percentile: f64) -> Option<f64> {
+        (!self.0.is_empty()).then(|| self.0.value_at_percentile(percentile) as f64 / 1000.0)
     }
-}
-
-/// Looks up `percentile` in a list returned by [`Latencies::percentiles_us`].
-pub fn at(list: &[(f64, f64)], percentile: f64) -> Option<f64> {
-    list.iter().find(|(p, _)| (p - percentile).abs() < 1e-6).map(|(_, us)| *us)
 }

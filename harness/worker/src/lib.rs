@@ -4,8 +4,8 @@
 //! the harness without optimisation, which takes a seventh of the time.
 //!
 //! # Protocol
-//! The harness starts one worker per job and exchanges lines of JSON with it. A worker written in another language only
-//! needs to implement `load` jobs.
+//! The harness starts one worker per job and client host, and exchanges lines of JSON with it. A worker written in
+//! another language only needs to implement `load` jobs.
 //!
 //! ```text
 //! harness                                   worker
@@ -45,10 +45,13 @@
 //! ```json
 //! {"event":"drained", "duration_s":1.5, "records":10, "bytes":7600, "rejected":0,
 //!  "acked_sets":[{"producer":0, "sent":10, "acked":[[0,10]]}],
-//!  "latency_us":[[50.0,120.5],[99.0,900.0]], "lateness_us":[]}
+//!  "latencies":[[120500,9],[900000,1]], "lateness":[]}
 //! ```
 //! `duration_s` runs from `go` to the last ack; `acked` holds half-open, sorted ranges of sequence numbers;
-//! `latency_us` holds pairs of percentile and µs at [`crate::histogram::PERCENTILES`].
+//! `latencies` is a histogram, as pairs of nanoseconds and a count.
+//!
+//! The harness *steers* a load that has a ramp or a lag, so that all workers change its phase together. It answers
+//! some samples with `measure`, `pause` or `resume`, and sends `stop` exactly once, if need be after `drained`.
 
 pub mod acks;
 pub mod assignment;
@@ -60,7 +63,6 @@ pub mod load;
 pub mod meminfo;
 pub mod protocol;
 mod queue;
-pub mod ramp;
 mod read;
 pub mod record;
 pub mod survival;
@@ -79,7 +81,7 @@ use self::survival::Trial;
 
 /// Time between two samples.
 pub const SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// Time between two samples in an open loop with events.
+/// Time between two samples in an open loop with events or a lag.
 const SAMPLE_OFTEN: Duration = Duration::from_millis(100);
 
 /// An error that ends a worker.
@@ -161,8 +163,8 @@ fn run_job(spec: &Spec, session: &dyn Session, opening: Instant) -> Result<(), W
         // `run` handles this job before opening a session.
         Job::Crash(_) => Ok(()),
 
-        Job::Read { records, threads, passes } => {
-            let drained = read::measure(&spec.setup, session, *records, *threads, *passes)?;
+        Job::Read { records, threads } => {
+            let drained = read::measure(&spec.setup, session, *records, *threads)?;
             send_event(&Event::Drained(Box::new(drained)))?;
             settle(session)
         }

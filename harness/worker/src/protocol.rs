@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use walrus_drivers::{Deployment, Setup};
 
-use crate::ramp::Totals;
+use crate::histogram::Latencies;
 use crate::record::{Body, RecordBytes};
 use crate::survival::{SurvivalRow, Trial};
 use crate::verify::{AckedSet, Verification};
@@ -44,8 +44,6 @@ pub enum Job {
         records: u64,
         /// Number of topics read concurrently.
         threads: u32,
-        /// How often everything is read.
-        passes: u32,
     },
     /// After `go`, turn compaction on for the topics of the setup.
     Compact,
@@ -86,13 +84,18 @@ pub struct Load {
     /// Initial seconds of an open loop whose latencies are discarded, or the length of a ramp that does not end by
     /// itself.
     pub warmup_s: f64,
+    /// If set, the latencies of an open loop's records that are due after this many seconds are discarded too.
+    pub timed_until_s: Option<f64>,
     /// Whether a consumer follows the end of each topic. In an open loop, latency is then measured at the consumers.
     pub tail: bool,
     /// Number of consumer groups that follow the topics instead.
     pub groups: u32,
     /// Members of each group.
     pub members: u32,
-    /// Whether a ramp precedes the measured `seconds` of a closed loop. See [`crate::ramp`].
+    /// If set, the groups pause after the warm-up until they are this many payload bytes behind. The load ends when
+    /// they have caught up, and latency is measured at the acknowledgement.
+    pub lag_bytes: Option<u64>,
+    /// Whether a ramp precedes the measured `seconds` of a closed loop.
     pub has_ramp: bool,
     /// Whether the producers fill the retention before `go`.
     pub fills_retention: bool,
@@ -110,6 +113,11 @@ impl Load {
     pub fn length_s(&self) -> f64 {
         self.seconds.unwrap_or(0.0) + if self.has_ramp { self.warmup_s } else { 0.0 }
     }
+
+    /// Returns true if the load has phases, which the harness begins and ends with commands.
+    pub fn is_steered(&self) -> bool {
+        self.has_ramp || self.lag_bytes.is_some()
+    }
 }
 
 /// A message from a worker, sent as one line of JSON.
@@ -119,16 +127,7 @@ pub enum Event {
     /// Everything is open and prepared; waiting for `go`.
     Ready,
     /// Cumulative progress, sent every 500 ms (100 ms in an open loop with events).
-    Sample {
-        /// Milliseconds since `go`.
-        t_ms: u64,
-        /// Records acknowledged (or read).
-        records: u64,
-        /// Their payload bytes.
-        bytes: u64,
-    },
-    /// The ramp is over, and the measured part begins.
-    Ramped,
+    Sample(Sample),
     /// The last acknowledgement has arrived (or the last record was read).
     Drained(Box<Drained>),
     /// The response to `settle`, and the end of a `compact`, `offload` or `remove` job.
@@ -162,7 +161,39 @@ pub enum Event {
     },
 }
 
-/// Result of a load or read job.
+impl Event {
+    /// Parses a line. This is compiled with the optimised crate, because a run's counters are read only after the
+    /// histograms have been parsed.
+    pub fn parse(line: &str) -> Result<Event, serde_json::Error> {
+        serde_json::from_str(line)
+    }
+}
+
+/// The progress of a job since `go`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sample {
+    pub t_ms: u64,
+    /// Records acknowledged (or read).
+    pub records: u64,
+    /// Their payload bytes.
+    pub bytes: u64,
+    /// In a load with a ramp, the stored bytes of the partition that has received the fewest, including those deleted
+    /// since.
+    pub partition_bytes: u64,
+    /// In a load with a lag, the records that the slowest group has read.
+    pub read_records: u64,
+}
+
+/// The progress of a load at the start or the end of its measured part.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Totals {
+    pub seconds: f64,
+    pub records: u64,
+    pub bytes: u64,
+}
+
+/// Result of a load or read job. The harness sets the fields that are not serialised.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Drained {
     /// From `go` to the last acknowledgement.
@@ -177,25 +208,100 @@ pub struct Drained {
     /// The records that verification must find (load jobs only).
     #[serde(default)]
     pub acked_sets: Vec<AckedSet>,
-    /// Latency distribution of the acknowledged records (or of the commits), as pairs of percentile (0–100) and µs.
+    /// The latencies of the acknowledgements (or of the commits).
     #[serde(default)]
-    pub latency_us: Vec<(f64, f64)>,
+    pub latencies: Latencies,
+    /// The latencies at the consumers, if those are the result.
+    #[serde(default)]
+    pub end_to_end: Option<Latencies>,
+    /// The latencies of the quiet producer.
+    #[serde(default)]
+    pub quiet: Latencies,
+    /// How late the generator sent records in an open loop.
+    #[serde(default)]
+    pub lateness: Latencies,
     /// After `pauses_after_s`, the longest time that a producer's topic went without an acknowledgement.
     #[serde(default)]
     pub longest_pause_ms: Option<f64>,
-    /// How late the generator sent records in an open loop, in the format of `latency_us`.
-    #[serde(default)]
-    pub lateness_us: Vec<(f64, f64)>,
-    /// The part of the duration, records and bytes that is not measured.
-    #[serde(default)]
-    pub ramp: Option<Totals>,
-    /// Where the measured part ends, if that is before the last acknowledgement.
-    #[serde(default)]
-    pub cutoff: Option<Totals>,
-    /// 99th percentile of the quiet producer's latency in µs.
-    #[serde(default)]
-    pub quiet_p99_us: Option<f64>,
     /// What the consumers that followed the load found.
     #[serde(default)]
     pub followed: Verification,
+
+    /// The results of the workers that this one sums up. Only they have `acked_sets`.
+    #[serde(skip)]
+    pub parts: Vec<Drained>,
+    /// The part of the duration, records and bytes that is not measured.
+    #[serde(skip)]
+    pub ramp: Option<Totals>,
+    /// Where the measured part ends, if that is before the last acknowledgement.
+    #[serde(skip)]
+    pub cutoff: Option<Totals>,
+    /// Records per second that each group read after its pause. `None` if the lag never reached its size.
+    #[serde(skip)]
+    pub drain_per_s: Option<f64>,
+}
+
+impl Drained {
+    /// Sums up the results of workers that began together.
+    pub fn merge(parts: Vec<Drained>) -> Drained {
+        let mut sum = Drained::default();
+        for part in &parts {
+            sum.duration_s = sum.duration_s.max(part.duration_s);
+            sum.records += part.records;
+            sum.bytes += part.bytes;
+            sum.rejected += part.rejected;
+            sum.followed.add(&part.followed);
+
+            sum.latencies.add(&part.latencies);
+            sum.quiet.add(&part.quiet);
+            sum.lateness.add(&part.lateness);
+            if let Some(end_to_end) = &part.end_to_end {
+                sum.end_to_end.get_or_insert_default().add(end_to_end);
+            }
+        }
+        sum.longest_pause_ms = parts.iter().filter_map(|part| part.longest_pause_ms).reduce(f64::max);
+        Drained { parts, ..sum }
+    }
+
+    /// Returns the latencies that are the result of the job.
+    pub fn result_latencies(&self) -> &Latencies {
+        self.end_to_end.as_ref().unwrap_or(&self.latencies)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merged_percentiles_are_those_of_all_records_together() {
+        let mut all = Latencies::default();
+        let mut part = |latencies_us: std::ops::Range<u64>, duration_s: f64| {
+            let mut latencies = Latencies::default();
+            for latency in latencies_us.clone().map(Duration::from_micros) {
+                latencies.record(latency);
+                all.record(latency);
+            }
+            let drained = Drained {
+                duration_s,
+                records: latencies_us.end - latencies_us.start,
+                end_to_end: Some(latencies),
+                longest_pause_ms: Some(duration_s),
+                followed: Verification { missing: 1, ..Verification::default() },
+                ..Drained::default()
+            };
+            let line = serde_json::to_string(&Event::Drained(Box::new(drained))).unwrap();
+            let Event::Drained(received) = Event::parse(&line).unwrap() else { panic!("{line}") };
+            *received
+        };
+        // No mean of the two workers' percentiles would be right, because the slow one has few records.
+        let sum = Drained::merge(vec![part(100..10_000, 3.0), part(900_000..900_050, 2.0)]);
+
+        for percentile in crate::histogram::PERCENTILES {
+            assert_eq!(sum.result_latencies().at_us(percentile), all.at_us(percentile), "{percentile}");
+        }
+        assert_eq!((sum.duration_s, sum.longest_pause_ms), (3.0, Some(3.0)));
+        assert_eq!((sum.records, sum.followed.missing), (9950, 2));
+    }
 }

@@ -128,19 +128,18 @@ fn read_topic(
     }
 }
 
-/// Signals readiness, then reads `records` records as fast as possible, `passes` times.
+/// Signals readiness, then reads `records` records as fast as possible.
 pub(super) fn measure(
     setup: &Setup,
     session: &dyn Session,
     records: u64,
     threads: u32,
-    passes: u32,
 ) -> Result<Drained, WorkerError> {
     let topics = setup.partition_names().len();
     let progress = Progress::default();
     // Connecting and looking up the start offsets are not part of the measurement.
-    let connect = || (0..topics).map(|topic| session.consumer(topic, false).map(Mutex::new)).collect();
-    let all: Vec<Vec<Mutex<Box<dyn Consumer + '_>>>> = (0..passes).map(|_| connect()).collect::<Result<_, _>>()?;
+    let connect = |topic| session.consumer(topic, false).map(Mutex::new);
+    let consumers: Vec<_> = (0..topics).map(connect).collect::<Result<_, _>>()?;
     if !ready()? {
         return Err(std::io::Error::other("expected `go`").into());
     }
@@ -148,27 +147,21 @@ pub(super) fn measure(
     // With a thread for each topic, none has to move on. It can then wait out a pause on a slow link.
     let end_timeout = if threads as usize >= topics { IDLE_TIMEOUT } else { END_OF_TOPIC_TIMEOUT };
     let start = Instant::now();
-    let mut duration = Duration::ZERO;
+    let last_ns = AtomicU64::new(0);
     with_samples(start, &progress, || {
-        (1..).zip(&all).try_for_each(|(pass, consumers)| {
-            let pass_start = Instant::now();
-            let last_ns = AtomicU64::new(0);
-            for_each_topic(topics, threads, |topic| {
-                // The lock is uncontended, because each topic is read by one thread.
-                let mut consumer = consumers[topic].lock().unwrap_or_else(PoisonError::into_inner);
-                drain_topic(consumer.as_mut(), pass * records, end_timeout, pass_start, &progress, &last_ns)
-            })?;
-            duration += Duration::from_nanos(last_ns.into_inner());
-            Ok::<_, WorkerError>(())
+        for_each_topic(topics, threads, |topic| {
+            // The lock is uncontended, because each topic is read by one thread.
+            let mut consumer = consumers[topic].lock().unwrap_or_else(PoisonError::into_inner);
+            drain_topic(consumer.as_mut(), records, end_timeout, start, &progress, &last_ns)
         })
     })?;
 
     let read = progress.records.load(Ordering::Relaxed);
     Ok(Drained {
-        duration_s: duration.as_secs_f64(),
+        duration_s: Duration::from_nanos(last_ns.into_inner()).as_secs_f64(),
         records: read,
         bytes: progress.bytes.load(Ordering::Relaxed),
-        rejected: (u64::from(passes) * records).saturating_sub(read),
+        rejected: records.saturating_sub(read),
         ..Drained::default()
     })
 }

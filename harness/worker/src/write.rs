@@ -9,17 +9,17 @@ use walrus_drivers::{DEFAULT_SEGMENT_BYTES, DriverError, Session, Setup, Usage};
 
 use super::follow::Followers;
 use super::keys::Keys;
-use super::ramp::{Observation, Ramp, Step, Totals, WAIT_S_MAX};
 use super::{SAMPLE_EVERY, SAMPLE_OFTEN, WorkerError, send_event};
 use crate::assignment::Assignment;
-use crate::histogram::{self, Latencies};
+use crate::histogram::Latencies;
 use crate::load::ack_log::AckLog;
 use crate::load::{Limit, ProducerLoop, ProducerResult, Progress, Schedule};
-use crate::meminfo;
-use crate::protocol::{Drained, Event, Load};
+use crate::protocol::{Drained, Event, Load, Sample};
 
 /// Bytes that each producer writes before a burst: about one large batch.
 const PRIMING_BYTES: u64 = 1 << 20;
+/// Time limit for the records that precede the load.
+const PREFILL_S_MAX: f64 = 120.0;
 
 /// The state that the threads of a load share.
 struct Job<'a> {
@@ -33,11 +33,12 @@ struct Job<'a> {
     started: OnceLock<Option<(Instant, Limit<'a>)>>,
 }
 
-/// A message from a producer thread to the main thread.
-enum ProducerMessage {
+/// A message to the main thread, from a producer or from the harness.
+enum Message {
     Ready,
     Done(Box<ProducerResult>),
     Failed(DriverError),
+    Command(String),
 }
 
 /// Runs the load and returns after the last acknowledgement. The clock starts when `ready` returns true.
@@ -68,9 +69,10 @@ pub(super) fn run(
             let messages = messages.clone();
             scope.spawn(move || job.run_producer(id, &messages));
         }
-        drop(messages);
+        let commands = load.is_steered().then_some(messages);
 
-        let outcome = job.coordinate(&inbox, ready).inspect(|drained| followers.catch_up(&drained.acked_sets));
+        let outcome =
+            job.coordinate(&inbox, commands, ready).inspect(|drained| followers.catch_up(&drained.acked_sets));
         if let Some((_, limit)) = job.started.get_or_init(|| None) {
             limit.abort();
         }
@@ -81,8 +83,8 @@ pub(super) fn run(
             end_to_end.add(&consumer.join().map_err(|_| WorkerError::Panic)??);
         }
         let mut drained = outcome?;
-        if followers.consumers() > 0 && load.rate_per_s.is_some() {
-            drained.latency_us = end_to_end.percentiles_us();
+        if followers.consumers() > 0 && load.rate_per_s.is_some() && load.lag_bytes.is_none() {
+            drained.end_to_end = Some(end_to_end);
         }
         Ok::<_, WorkerError>(drained)
     })?;
@@ -102,6 +104,7 @@ impl<'a> Job<'a> {
         let warmup = Duration::from_secs_f64(self.load.warmup_s);
         let mut schedule = Schedule::new(start, self.setup.producers, self.load.rate_per_s?, warmup);
         schedule.prefilled = self.prefill_records();
+        schedule.timed_until = self.load.timed_until_s.map_or(Duration::MAX, Duration::from_secs_f64);
         Some(schedule)
     }
 
@@ -135,16 +138,16 @@ impl<'a> Job<'a> {
     }
 
     /// Runs one producer thread.
-    fn run_producer(&self, id: u32, messages: &Sender<ProducerMessage>) {
+    fn run_producer(&self, id: u32, messages: &Sender<Message>) {
         let _ = match self.produce(id, messages) {
-            Ok(Some(result)) => messages.send(ProducerMessage::Done(Box::new(result))),
+            Ok(Some(result)) => messages.send(Message::Done(Box::new(result))),
             Ok(None) => Ok(()),
-            Err(error) => messages.send(ProducerMessage::Failed(error)),
+            Err(error) => messages.send(Message::Failed(error)),
         };
     }
 
     /// Prepares a producer, and sends its records once the clock starts. Returns `None` if it never does.
-    fn produce(&self, id: u32, messages: &Sender<ProducerMessage>) -> Result<Option<ProducerResult>, DriverError> {
+    fn produce(&self, id: u32, messages: &Sender<Message>) -> Result<Option<ProducerResult>, DriverError> {
         let Job { setup, load, .. } = self;
         let mut producer = self.session.producer(id)?;
         if let Some(keys) = Keys::of(setup) {
@@ -160,11 +163,11 @@ impl<'a> Job<'a> {
                 .with_pauses(pauses_after.filter(|_| self.quiet_per_s(id).is_none()));
 
         self.followers.wait_ready()?;
-        let limit = self.limit(Instant::now(), Some(WAIT_S_MAX));
+        let limit = self.limit(Instant::now(), Some(PREFILL_S_MAX));
         producer_loop.prefill(producer.as_mut(), self.prefill_records(), setup.in_flight_bytes, &limit)?;
         let share = load.payload_bytes.filter(|_| load.is_burst).map(|bytes| bytes / u64::from(setup.producers));
         let has_prebuilt = share.is_some_and(|bytes| producer_loop.prebuild(producer.as_mut(), bytes));
-        let _ = messages.send(ProducerMessage::Ready);
+        let _ = messages.send(Message::Ready);
 
         let Some((start, limit)) = self.started.wait() else { return Ok(None) };
         let quiet = self.quiet_per_s(id).map(|rate| Schedule::new(*start, 1, rate, Duration::ZERO));
@@ -189,17 +192,22 @@ impl<'a> Job<'a> {
     /// Waits until all producers and consumers are ready, starts the clock, reports samples and merges the results.
     fn coordinate(
         &self,
-        inbox: &Receiver<ProducerMessage>,
+        inbox: &Receiver<Message>,
+        commands: Option<Sender<Message>>,
         ready: fn() -> Result<bool, WorkerError>,
     ) -> Result<Drained, WorkerError> {
         let Job { load, progress, .. } = self;
         for _ in progress {
-            if let ProducerMessage::Failed(error) = inbox.recv().map_err(|_| WorkerError::Panic)? {
+            if let Message::Failed(error) = inbox.recv().map_err(|_| WorkerError::Panic)? {
                 return Err(error.into());
             }
         }
         if !ready()? {
             return Err(std::io::Error::other("expected `go`").into());
+        }
+
+        if let Some(commands) = commands {
+            forward_commands(commands);
         }
 
         let start = Instant::now();
@@ -209,49 +217,51 @@ impl<'a> Job<'a> {
         }
         let _ = self.started.set(Some((start, limit)));
 
-        let mut ramp =
-            load.seconds.filter(|_| load.has_ramp).map(|seconds| Ramp::new(self.setup, load.warmup_s, seconds));
         let has_short_pauses = load.pauses_after_s.is_some() && load.rate_per_s.is_some();
-        let sample_every = if has_short_pauses { SAMPLE_OFTEN } else { SAMPLE_EVERY };
+        let sample_every = if has_short_pauses || load.lag_bytes.is_some() { SAMPLE_OFTEN } else { SAMPLE_EVERY };
         let mut results = Vec::new();
         let mut next_sample = start + sample_every;
         while results.len() < progress.len() {
             match inbox.recv_timeout(next_sample.saturating_duration_since(Instant::now())) {
-                Ok(ProducerMessage::Done(result)) => results.push(*result),
-                Ok(ProducerMessage::Failed(error)) => return Err(error.into()),
-                Ok(ProducerMessage::Ready) => {}
+                Ok(Message::Done(result)) => results.push(*result),
+                Ok(Message::Failed(error)) => return Err(error.into()),
+                Ok(Message::Ready) => {}
+                Ok(Message::Command(command)) => self.obey(&command),
                 Err(RecvTimeoutError::Timeout) => {
-                    sample(start, progress)?;
-                    ramp.as_mut().map_or(Ok(()), |ramp| self.advance(ramp))?;
+                    send_event(&Event::Sample(self.sample(start)))?;
                     next_sample += sample_every;
                 }
                 Err(RecvTimeoutError::Disconnected) => return Err(WorkerError::Panic),
             }
         }
-
-        let cutoff = ramp.as_ref().and_then(|ramp| ramp.cutoff);
-        Ok(Drained { cutoff, ramp: ramp.and_then(|ramp| Some(ramp.end?.totals)), ..self.merge(start, results) })
+        Ok(self.merge(start, results))
     }
 
-    /// Begins or ends the measured part if it is time to.
-    fn advance(&self, ramp: &mut Ramp) -> Result<(), std::io::Error> {
-        let Some(Some((start, limit))) = self.started.get() else { return Ok(()) };
-        let (records, bytes) = sums(&self.progress);
-        let busy = (0..).zip(&self.progress).filter(|(id, _)| self.quiet_per_s(*id).is_none());
-        let per_slot =
-            busy.map(|(id, progress)| progress.bytes.load(Relaxed) / self.assignment.route(id).slots() as u64);
-        let payload_bytes = per_slot.min().unwrap_or(0) * self.assignment.producers_per_topic();
-        let partition_bytes = (payload_bytes as f64 / self.load.body.compression_ratio(self.setup.codec)) as u64;
-        let totals = Totals { seconds: start.elapsed().as_secs_f64(), records, bytes };
-        match ramp.observe(Observation { totals, partition_bytes, dirty_bytes: meminfo::dirty_bytes() }) {
-            Step::Continue => {}
-            Step::Measure => {
-                self.progress.iter().for_each(|progress| progress.is_ramping.store(false, Relaxed));
-                send_event(&Event::Ramped)?;
-            }
-            Step::Stop => limit.stop(),
+    fn obey(&self, command: &str) {
+        let Some(Some((_, limit))) = self.started.get() else { return };
+        match command {
+            "measure" => self.progress.iter().for_each(|progress| progress.is_ramping.store(false, Relaxed)),
+            "pause" => self.followers.set_paused(true),
+            "resume" => self.followers.set_paused(false),
+            _ => limit.stop(),
         }
-        Ok(())
+    }
+
+    /// Returns the progress, with what the harness needs to steer the load.
+    fn sample(&self, start: Instant) -> Sample {
+        let mut sample = sample(start, &self.progress);
+        if self.load.has_ramp {
+            let busy = (0..).zip(&self.progress).filter(|(id, _)| self.quiet_per_s(*id).is_none());
+            let per_slot =
+                busy.map(|(id, progress)| progress.bytes.load(Relaxed) / self.assignment.route(id).slots() as u64);
+            let payload_bytes = per_slot.min().unwrap_or(0) * self.assignment.producers_per_topic();
+            sample.partition_bytes = (payload_bytes as f64 / self.load.body.compression_ratio(self.setup.codec)) as u64;
+        }
+        if self.load.lag_bytes.is_some() {
+            let prefilled = self.prefill_records() * u64::from(self.setup.producers);
+            sample.read_records = self.followers.read_records().min().unwrap_or(0).saturating_sub(prefilled);
+        }
+        sample
     }
 
     fn merge(&self, start: Instant, mut results: Vec<ProducerResult>) -> Drained {
@@ -261,10 +271,10 @@ impl<'a> Job<'a> {
         let pause = results.iter().filter_map(|result| result.longest_pause).max();
         let mut latencies = Latencies::default();
         let mut lateness = Latencies::default();
-        let mut quiet_p99_us = None;
+        let mut quiet = Latencies::default();
         for result in &results {
             if self.quiet_per_s(result.acked_set.producer).is_some() {
-                quiet_p99_us = histogram::at(&result.latencies.percentiles_us(), 99.0);
+                quiet.add(&result.latencies);
             } else {
                 latencies.add(&result.latencies);
                 lateness.add(&result.lateness);
@@ -276,13 +286,29 @@ impl<'a> Job<'a> {
             bytes,
             rejected: results.iter().map(|result| result.rejected).sum(),
             acked_sets: results.into_iter().map(|result| result.acked_set).collect(),
-            latency_us: latencies.percentiles_us(),
+            latencies,
+            quiet,
+            lateness,
             longest_pause_ms: pause.map(|pause| pause.as_secs_f64() * 1e3),
-            lateness_us: lateness.percentiles_us(),
-            quiet_p99_us,
             ..Drained::default()
         }
     }
+}
+
+/// Starts a thread that passes the harness's commands on, up to `stop`. It holds the input from now until then, so that
+/// a `stop` that follows the end of the load is not taken for the next command.
+fn forward_commands(commands: Sender<Message>) {
+    let (locked, wait_locked) = mpsc::channel::<()>();
+    // The thread is not scoped, because a failed load cannot wait for the next command.
+    std::thread::spawn(move || {
+        let lines = std::io::stdin().lines();
+        drop(locked);
+        for command in lines.map_while(Result::ok).take_while(|command| command != "stop") {
+            let _ = commands.send(Message::Command(command));
+        }
+        let _ = commands.send(Message::Command("stop".into()));
+    });
+    let _ = wait_locked.recv();
 }
 
 /// Runs `job`, and meanwhile sends samples of its progress to the harness.
@@ -291,17 +317,17 @@ pub(super) fn with_samples<T>(start: Instant, progress: &Progress, job: impl FnO
         let (_done, over) = mpsc::channel::<()>();
         scope.spawn(move || {
             while over.recv_timeout(SAMPLE_EVERY) == Err(RecvTimeoutError::Timeout) {
-                let _ = sample(start, std::slice::from_ref(progress));
+                let _ = send_event(&Event::Sample(sample(start, std::slice::from_ref(progress))));
             }
         });
         job()
     })
 }
 
-/// Sends the totals of all producers to the harness.
-fn sample(start: Instant, progress: &[Progress]) -> Result<(), std::io::Error> {
+/// Returns the totals of all producers.
+fn sample(start: Instant, progress: &[Progress]) -> Sample {
     let (records, bytes) = sums(progress);
-    send_event(&Event::Sample { t_ms: start.elapsed().as_millis() as u64, records, bytes })
+    Sample { t_ms: start.elapsed().as_millis() as u64, records, bytes, ..Sample::default() }
 }
 
 /// Returns the total records and bytes of all producers.

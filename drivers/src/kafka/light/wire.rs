@@ -105,7 +105,7 @@ pub(super) fn begin_request(out: &mut Vec<u8>, api: Api) {
     out.put_i16(api.key as i16);
     out.put_i16(api.version);
     out.put_i32(0); // Responses arrive in order, so they need no correlation id.
-    put_string(out, "light");
+    put_string(out, "walrus-light");
 }
 
 pub(super) fn end_request(out: &mut [u8]) {

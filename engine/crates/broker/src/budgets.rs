@@ -18,12 +18,18 @@ use super::Broker;
 const ADMIN_CONNECTIONS: usize = 16;
 /// See [`ConnectionMemory::fetch_turns`]. A node with little memory has fewer.
 const FETCH_TURNS: usize = 64;
+/// The files of slow requests may take this multiple of the memory, which gives about one default batch to each of the
+/// connections that a small node allows.
+const SPOOL_FACTOR: usize = 8;
+const SPOOL_BYTES_MAX: usize = 2 << 30;
 
 /// The memory of all connections, or one user's share of it. The budgets are separate, so that clients that wait or do
-/// not read cannot block the requests of others. All have the same size.
+/// not read cannot block the requests of others. Those in memory all have the same size.
 pub struct ConnectionMemory {
     /// For requests while they arrive.
     pub buffers: ReadBuffers,
+    /// For slow requests that wait in files while they arrive.
+    pub spooled: Arc<Budget>,
     /// For large Kafka requests while they are handled.
     pub requests: Arc<Budget>,
     /// For replies whose memory is reserved before they are built, such as records.
@@ -44,6 +50,9 @@ impl ConnectionMemory {
         let fetch_turns = Arc::new(Semaphore::new(config.budgets.limit.scale(FETCH_TURNS)));
         ConnectionMemory {
             buffers,
+            spooled: Arc::new(Budget::new(
+                config.budgets.limit.bytes().saturating_mul(SPOOL_FACTOR).min(SPOOL_BYTES_MAX),
+            )),
             requests: budget(),
             replies: budget(),
             unread: budget(),
@@ -57,6 +66,7 @@ impl ConnectionMemory {
     pub fn share(&self, user: Option<&str>) -> Self {
         ConnectionMemory {
             buffers: self.buffers.share(user),
+            spooled: self.spooled.share(user),
             requests: self.requests.share(user),
             replies: self.replies.share(user),
             unread: self.unread.share(user),

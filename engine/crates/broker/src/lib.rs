@@ -190,7 +190,7 @@ impl Broker {
             transactions: Arc::new(transactions::Coordinators::new(Arc::clone(&log))),
             share_groups: share_groups::ShareGroups::new(&context),
             cleaner: Arc::new(Cleaner::new(Arc::clone(&log))),
-            forwards: Forwards::new(context.peers.clone(), context.metadata.clone()),
+            forwards: Forwards::new(&context),
             senders: Senders::default(),
             partition_limit: PartitionLimit::new(&context),
             replica_states: replica_states::Cache::default(),

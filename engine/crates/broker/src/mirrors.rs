@@ -36,7 +36,7 @@ pub async fn create(
     if broker.log.partitions().get(name).is_none() {
         broker.check_segment_limits(session, settings)?;
         let defaults = broker.setting_defaults();
-        let mut config = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
+        let mut config = settings::alter(defaults.new_topic(defaults.for_kafka(settings)), changes, &defaults)?;
         config.owner = session.owner().map(str::to_owned);
         config.mirror = Some(Box::new(Mirror { source: source.to_owned(), promoted: false }));
         if topics::propose_creation(broker, name, config).await? {

@@ -1,19 +1,24 @@
 //! Handles an operator's request to move partitions to other nodes, or to change a topic's replication factor.
 //!
-//! A reassignment is a rollover that names the next leader, like those of the balancer. It copies no data, and the
-//! cluster may move the partition again later. The followers are always chosen by placement. Kafka has no request that
-//! changes the replication factor, so tools do that by listing more or fewer replicas. Such a request sets the factor
-//! and the leaders, and the listed followers are ignored. A request that only asks for different followers is rejected,
-//! because the balancer would undo it.
+//! The request rolls the open segment over to the new nodes. If other nodes hold any segment, it first records a
+//! [`Reassignment`], which moves the sealed ones in the background. The cluster may move the partition again after that.
+//!
+//! The followers are always chosen by placement. Kafka has no request that changes the replication factor, so tools do
+//! that by listing more or fewer replicas. Such a request sets the factor and the leaders, and its followers only say
+//! which holders may stay. A request that only asks for different followers is rejected, because the balancer would
+//! undo it.
 
 use std::collections::{BTreeSet, HashSet};
 
 use walrus_common::collections::{CollectOrdered, SmallMap};
+use walrus_common::level::Level;
 use walrus_common::types::{HandoverCause, NodeId, SegmentUid};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_lifecycle::balancer;
 use walrus_metadata::balance::{Handover, expected_replicas};
-use walrus_metadata::state::{Command, ConfigChange, PartitionInfo, SegmentAt, State, TopicConfig};
+use walrus_metadata::state::{
+    Command, ConfigChange, Outcome, PartitionInfo, Reassignment, ReassignmentChange, SegmentAt, State, TopicConfig,
+};
 
 use super::Broker;
 use super::topics::{propose_and_apply, reject_internal};
@@ -21,6 +26,8 @@ use super::topics::{propose_and_apply, reject_internal};
 /// Number of times that the handovers are requested. A handover names a segment, and has no effect if that segment has
 /// just rolled over for another reason.
 const ATTEMPTS: usize = 3;
+/// Maximum number of partitions in one command, which is limited in size.
+const COMMAND_PARTITIONS_MAX: usize = 500;
 
 /// The requested replicas of a partition's open segment, starting with the leader.
 pub struct Assignment {
@@ -37,7 +44,7 @@ impl Assignment {
     }
 
     fn is_in_effect(&self, partition: &PartitionInfo) -> bool {
-        self.matches(&partition.last().replicas.iter().map(|replica| replica.node_id).collect::<Vec<_>>())
+        self.matches(&partition.last().nodes().collect::<Vec<_>>())
     }
 }
 
@@ -48,10 +55,12 @@ struct Plan {
     resize: Option<Command>,
     /// The replicas that the partitions will get.
     assignments: Vec<Assignment>,
+    /// The reassignments to record.
+    changes: Vec<ReassignmentChange>,
 }
 
-/// Gives partitions of a topic new open segments on the requested nodes. An invalid request changes nothing.
-/// `may_resize` allows a new replication factor.
+/// Starts moving partitions of a topic to the requested nodes. An invalid request changes nothing. `may_resize`
+/// allows a new replication factor.
 pub async fn reassign(
     broker: &Broker,
     topic: &str,
@@ -61,7 +70,7 @@ pub async fn reassign(
     let log = &broker.log;
     log.catch_up().await?;
     let unreachable = broker.context.metadata.unreachable_nodes();
-    let Plan { resize, assignments } =
+    let Plan { resize, assignments, changes } =
         broker.context.metadata.view(|state| validate(state, &unreachable, topic, assignments))?;
     let is_resized = resize.is_some();
     if is_resized && !may_resize {
@@ -73,6 +82,7 @@ pub async fn reassign(
         reject_internal(topic)?;
         propose_and_apply(broker, command).await?;
     }
+    record(broker, &changes).await?;
 
     let remaining = || broker.context.metadata.view(|state| handovers(state, topic, &assignments));
     for _ in 0..ATTEMPTS {
@@ -83,9 +93,45 @@ pub async fn reassign(
         }
     }
 
+    // The balancer goes on trying for the partitions that have a recorded reassignment.
+    let is_recorded = |id| changes.iter().any(|change| change.partition_id == id);
+    if remaining().values().flatten().all(|handover| is_recorded(handover.segment.uid.partition_id)) {
+        return Ok(());
+    }
     let done = if is_resized { "the replication factor has changed, but " } else { "" };
     let text = format!("{done}not all partitions have moved; check that the nodes are ready, and try again");
     Err(BrokerError::new(ErrorKind::Timeout, text))
+}
+
+/// Cancels the reassignments of these partitions, and returns the indexes of those that had one. Their open segments
+/// return to the original nodes if those are running. The sealed segments that have moved stay where they are.
+pub async fn cancel(broker: &Broker, topic: &str, indexes: &BTreeSet<u32>) -> Result<BTreeSet<u32>, BrokerError> {
+    broker.log.catch_up().await?;
+    let mut changes = Vec::new();
+    let mut originals = Vec::new();
+    broker.context.metadata.view(|state| {
+        for partition in indexes.iter().filter_map(|index| state.partition(topic, *index)) {
+            let Some(current) = partition.reassignment.as_deref() else { continue };
+            changes.push(ReassignmentChange { partition_id: partition.id, from: Some(current.clone()), to: None });
+            originals.push(Assignment { index: partition.index, replicas: current.original.clone() });
+        }
+    });
+
+    record(broker, &changes).await?;
+    balancer::request(&broker.log, broker.context.metadata.view(|state| handovers(state, topic, &originals))).await;
+    broker.log.catch_up().await?;
+    Ok(originals.iter().map(|original| original.index).collect_ordered())
+}
+
+async fn record(broker: &Broker, changes: &[ReassignmentChange]) -> Result<(), BrokerError> {
+    for some in changes.chunks(COMMAND_PARTITIONS_MAX) {
+        broker.admit_mutations(1).await;
+        let outcome = broker.context.metadata.propose(Command::Reassign { changes: some.to_vec() }).await?;
+        if outcome != Outcome::Applied(vec![true; some.len()]) {
+            return Err(BrokerError::not_ready("another request has made a change meanwhile; try again"));
+        }
+    }
+    Ok(())
 }
 
 fn invalid(text: String) -> BrokerError {
@@ -110,39 +156,36 @@ fn validate(
     }
 
     let mut indices = HashSet::new();
-    let mut planned = Vec::new();
+    let mut plan = Plan::default();
     for assignment @ Assignment { index, .. } in assignments {
         let partition =
             state.partition(name, *index).ok_or_else(|| unknown(format!("partition {index} does not exist")))?;
         if !indices.insert(index) {
             return Err(invalid(format!("partition {index} is listed twice")));
         }
-        let Some(leader) = assignment.replicas.first().filter(|_| assignment.replicas.len() == count) else {
+        if count == 0 || assignment.replicas.len() != count {
             return Err(invalid("all partitions of a topic need the same number of replicas, and at least one".into()));
-        };
+        }
         let nodes: BTreeSet<_> =
             assignment.replicas.iter().filter(|id| state.nodes.contains_key(*id)).collect_ordered();
         if nodes.len() < count {
             return Err(invalid(format!("partition {index} lists an unknown node, or a node twice")));
         }
 
-        if !is_resized && assignment.is_in_effect(partition) {
-            continue;
+        let removed = removed_nodes(partition, &assignment.replicas);
+        let chosen = if !is_resized && assignment.is_in_effect(partition) {
+            assignment.replicas.clone()
+        } else {
+            choose_replicas(state, unreachable, partition, assignment, replicas, &removed)?
+        };
+        let must_record = !removed.is_empty() || partition.reassignment.is_some();
+        if must_record && chosen.len() < count {
+            return Err(invalid(format!("too few nodes are running to give partition {index} {count} replicas")));
         }
-
-        let expected = expected_replicas(state, unreachable, replicas, *leader);
-        if expected.is_empty() {
-            let text = "it is down or leaving, or too few other nodes are running";
-            return Err(invalid(format!("node {leader} cannot lead partition {index}: {text}")));
+        if must_record || chosen.len() == count && grows_in_place(state, partition, &chosen) {
+            plan.changes.push(change_to(state, partition, &chosen)?);
         }
-        // Compare the size of the open segment's replica set too. A retried request finds the new factor already
-        // stored, but its partitions may not have rolled over yet. It must not be rejected for the followers that it
-        // lists.
-        let keeps_size = !is_resized && partition.last().replicas.len() == expected.len();
-        if keeps_size && !assignment.matches(&expected) {
-            return Err(wrong_followers(state, unreachable, replicas, *index));
-        }
-        planned.push(Assignment { index: *index, replicas: expected });
+        plan.assignments.push(Assignment { index: *index, replicas: chosen });
     }
 
     if is_resized && indices.len() < topic.partitions.len() {
@@ -150,13 +193,82 @@ fn validate(
             "the replication factor belongs to the topic; to change it, list all its partitions".into(),
         ));
     }
-    let resize = is_resized.then(|| Command::ConfigureTopic {
+    plan.resize = is_resized.then(|| Command::ConfigureTopic {
         name: name.to_owned(),
         id: topic.id,
         configured: topic.configured,
         changes: vec![ConfigChange::Replace(Box::new(TopicConfig { replicas, ..topic.config.clone() }))],
     });
-    Ok(Plan { resize, assignments: planned })
+    Ok(plan)
+}
+
+/// Returns the nodes that a list of replicas removes from a partition: all other holders, although `Metadata` may not
+/// have shown them. A list that only adds replicas removes none, or a partition that is larger than one disk could not
+/// get a higher replication factor.
+fn removed_nodes(partition: &PartitionInfo, listed: &[NodeId]) -> BTreeSet<NodeId> {
+    let last = partition.last();
+    let only_adds = listed.len() > last.replicas.len() && last.nodes().all(|node_id| listed.contains(&node_id));
+    if only_adds { BTreeSet::new() } else { partition.holders_outside(listed) }
+}
+
+/// Returns true if `replicas` are all of the partition's holders and further nodes. Recording that keeps the new copies
+/// on those nodes; repair alone would spread them over the cluster.
+fn grows_in_place(state: &State, partition: &PartitionInfo, replicas: &[NodeId]) -> bool {
+    state.level >= Level::REASSIGNMENTS
+        && replicas.len() > partition.last().replicas.len()
+        && partition.holders_outside(replicas).is_empty()
+}
+
+/// Returns the replicas that placement gives the requested leader, with the replication factor `replicas`.
+fn choose_replicas(
+    state: &State,
+    unreachable: &BTreeSet<NodeId>,
+    partition: &PartitionInfo,
+    assignment: &Assignment,
+    replicas: u32,
+    removed: &BTreeSet<NodeId>,
+) -> Result<Vec<NodeId>, BrokerError> {
+    let index = assignment.index;
+    let leader = assignment.replicas[0];
+    let expected = expected_replicas(state, unreachable, replicas, leader);
+    let cannot_lead = || {
+        let text = "it is down or leaving, or too few other nodes are running";
+        invalid(format!("node {leader} cannot lead partition {index}: {text}"))
+    };
+    if expected.is_empty() {
+        return Err(cannot_lead());
+    }
+    if assignment.matches(&expected) {
+        return Ok(expected);
+    }
+
+    // Compare the size of the open segment's replica set too. A retried request finds the new factor already stored,
+    // but its partitions may not have rolled over yet. It must not be rejected for the followers that it lists.
+    let keeps_factor = replicas == state.topic_of(partition).config.replicas;
+    if keeps_factor && partition.last().replicas.len() == expected.len() {
+        return Err(wrong_followers(state, unreachable, replicas, index));
+    }
+
+    let avoided = unreachable.union(removed).copied().collect_ordered();
+    let chosen = expected_replicas(state, &avoided, replicas, leader);
+    if chosen.is_empty() { Err(cannot_lead()) } else { Ok(chosen) }
+}
+
+/// Returns the change that records a reassignment to `replicas`, in place of any that is in progress.
+fn change_to(state: &State, partition: &PartitionInfo, replicas: &[NodeId]) -> Result<ReassignmentChange, BrokerError> {
+    let index = partition.index;
+    if state.level < Level::REASSIGNMENTS {
+        return Err(invalid(format!(
+            "moving the records of partition {index} off a node needs feature level {}; \
+             run `walrus-cli cluster upgrade`",
+            Level::REASSIGNMENTS
+        )));
+    }
+
+    let from = partition.reassignment.as_deref().cloned();
+    let original = from.as_ref().map_or_else(|| partition.last().leader_and_followers(), |it| it.original.clone());
+    let to = Some(Reassignment { replicas: replicas.to_vec(), original });
+    Ok(ReassignmentChange { partition_id: partition.id, from, to })
 }
 
 /// Returns the error for a partition whose followers the cluster would not choose. It names the valid replica lists.

@@ -27,7 +27,7 @@ use super::{Broker, RETRY_INTERVAL, forward, topics};
 /// Routes the writes of one socket read, grouped by partition.
 pub struct AppendRouter<'a> {
     groups: Vec<PartitionWrite<'a>>,
-    deadline: Instant,
+    limit: Duration,
 }
 
 /// The records for one partition.
@@ -71,7 +71,7 @@ enum Step {
 impl<'a> AppendRouter<'a> {
     /// Creates an empty router. Records that find no leader within `limit` are rejected.
     pub fn new(limit: Duration) -> Self {
-        AppendRouter { groups: Vec::new(), deadline: Instant::now() + limit }
+        AppendRouter { groups: Vec::new(), limit }
     }
 
     /// Adds the records for one partition. `Err` holds the name of a topic that has not been resolved yet.
@@ -108,6 +108,9 @@ impl<'a> AppendRouter<'a> {
     /// Appends or forwards all records until each has an outcome. Local appends may not be committed yet on return.
     /// The caller has checked that `session` may write them; it is needed here only to create a missing topic.
     pub async fn store(&mut self, broker: &Arc<Broker>, session: &Session) {
+        // The number of records that were left at the first wait for a leader, and the end of that wait. It begins again
+        // once some are stored, because sending them can take any time on a full link.
+        let mut wait: Option<(usize, Instant)> = None;
         loop {
             let mut by_node: SmallMap<NodeId, Vec<usize>> = SmallMap::new();
             let mut waiting = false;
@@ -125,7 +128,11 @@ impl<'a> AppendRouter<'a> {
             if !waiting && !moved {
                 continue;
             }
-            if Instant::now() >= self.deadline || broker.context.lease.is_isolated() {
+
+            let left = self.groups.iter().map(|group| group.rest.len()).sum();
+            wait.take_if(|(left_before, _)| *left_before != left);
+            let (_, deadline) = *wait.get_or_insert((left, Instant::now() + self.limit));
+            if Instant::now() >= deadline || broker.context.lease.is_isolated() {
                 self.groups.iter_mut().for_each(|group| group.reject(BrokerError::no_leader_for_append()));
                 return;
             }
@@ -161,10 +168,12 @@ impl<'a> AppendRouter<'a> {
                         Some(partition) => forward::deposed(&partition, node_id).await,
                         None => std::future::pending().await,
                     }
+                    // After a planned move, the node still answers, although on a full link that can take long.
+                    broker.log.unless_unreachable(node_id, std::future::pending::<()>()).await
                 };
                 let outcome = tokio::select! {
                     outcome = broker.forwards.write(node_id, &message) => outcome,
-                    () = deposed => Err(ForwardError::Unknown),
+                    _ = deposed => Err(ForwardError::Unknown),
                 };
                 (indices, outcome)
             });
@@ -254,6 +263,7 @@ impl PartitionWrite<'_> {
                 Err(Blocked::Elsewhere(node_id)) => return Step::Send(node_id),
                 Err(Blocked::Deleted) => self.partition = Err(partition.name.to_string()),
                 Err(Blocked::Duplicate(_)) => self.reject(BrokerError::duplicate_batch()),
+                Err(Blocked::Overtaking { .. }) => unreachable!("records have no sequence numbers"),
                 Err(Blocked::Rejected(rejection)) => self.reject(rejection),
             }
         }

@@ -18,7 +18,9 @@ pub(crate) fn check_new<T>(name: &str, topics: &BTreeMap<String, T>) -> Result<(
         return Ok(());
     }
     if name == METADATA_TOPIC {
-        return Err(BrokerError::new(ErrorKind::BadRequest, format!("{name} is reserved; choose another name")));
+        // Kafka's own tests compare this text.
+        let text = format!("Creation of internal topic {name} is prohibited.");
+        return Err(BrokerError::new(ErrorKind::BadRequest, text));
     }
     let Some(other) = colliding(name, topics) else { return Ok(()) };
     let text =

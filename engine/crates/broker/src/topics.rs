@@ -56,6 +56,14 @@ pub async fn register_for(
     registered.map(drop)
 }
 
+/// Creates a topic that a Kafka client has asked about, with the default settings.
+pub async fn auto_create(broker: &Broker, session: &Session, name: &str) -> Result<(), BrokerError> {
+    let settings =
+        TopicSettings { partitions: Some(broker.context.config.kafka_partitions), ..TopicSettings::default() };
+    let settings = broker.setting_defaults().for_kafka(settings);
+    register_for(broker, session, name, settings).await
+}
+
 /// Creates a topic and returns true, or checks that the existing one has the given settings. `Ok` guarantees that the
 /// topic exists, so a topic found in the local metadata is confirmed by catching up first.
 #[cfg_attr(feature = "testing", visibility::make(pub))]
@@ -121,7 +129,7 @@ pub async fn create(
     broker.log.catch_up().await?;
 
     let defaults = broker.setting_defaults();
-    let requested = settings::alter(defaults.new_topic(settings), changes, &defaults)?;
+    let requested = settings::alter(defaults.new_topic(defaults.for_kafka(settings)), changes, &defaults)?;
     let requested = TopicConfig { owner: user.map(str::to_owned), ..requested };
     if is_internal(name) {
         settings::tiering::check_internal(name, &requested)?;

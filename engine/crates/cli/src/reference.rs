@@ -17,7 +17,7 @@ fn arguments(text: &mut String, command: &Command, is_top: bool) {
         if index == 0 {
             text.push_str("\n| Argument | Meaning |\n|---|---|\n");
         }
-        let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+        let short = arg.get_short().map_or_default(|short| format!("-{short}, "));
         let help = arg.get_help().unwrap_or_else(|| panic!("{arg} of `{command}` has no help text")).to_string();
         let mut help = format!("{}.", help.trim_end_matches('.'));
         if arg.get_action().takes_values() {

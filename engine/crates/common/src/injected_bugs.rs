@@ -110,10 +110,20 @@ pub enum Bug {
     FailureNeverEnds,
     /// A node with a slow disk gives up, although the other disks are just as slow.
     SlowMajorityGivesUp,
+    /// A leader ends a segment whose records have waited for a second, although its streams are moving.
+    FullLinkTakenForFailure,
     /// A half-broken node keeps its lease.
     ExcludedNodeLeased,
     /// The voters go on following a half-broken Raft leader.
     ExcludedLeaderFollowed,
+    /// A leader decides a batch at once, although its producer's previous batch is still being forwarded.
+    ForwardedBatchOvertaken,
+    /// A former leader forwards a batch again after an unknown outcome.
+    UnknownOutcomeResent,
+    /// The start after a crash does not replay the shared journal.
+    JournalNotReplayed,
+    /// The writeback journal gives all batches of a copy the position of the first, so replay overwrites that one.
+    CopiesSharePosition,
 }
 
 /// All bugs, with their command-line names.
@@ -121,6 +131,7 @@ pub const ALL: &[(&str, Bug)] = &[
     ("acked-by-one", Bug::AckedByOne),
     ("copied-before-all-replied", Bug::CopiedBeforeAllReplied),
     ("slow-majority-gives-up", Bug::SlowMajorityGivesUp),
+    ("full-link-taken-for-failure", Bug::FullLinkTakenForFailure),
     ("excluded-node-leased", Bug::ExcludedNodeLeased),
     ("excluded-leader-followed", Bug::ExcludedLeaderFollowed),
     ("crash-forgotten", Bug::CrashForgotten),
@@ -171,6 +182,10 @@ pub const ALL: &[(&str, Bug)] = &[
     ("checkpoint-omits-unfinished", Bug::CheckpointOmitsUnfinished),
     ("failure-not-reported", Bug::FailureNotReported),
     ("failure-never-ends", Bug::FailureNeverEnds),
+    ("forwarded-batch-overtaken", Bug::ForwardedBatchOvertaken),
+    ("unknown-outcome-resent", Bug::UnknownOutcomeResent),
+    ("journal-not-replayed", Bug::JournalNotReplayed),
+    ("copies-share-position", Bug::CopiesSharePosition),
 ];
 
 #[cfg(feature = "sim")]

@@ -8,6 +8,7 @@
 //! | Level | Release | Adds |
 //! |---|---|---|
 //! | 6 | 0.6.0 | Everything |
+//! | 7 | 0.7.0 | The features that have a constant in [`Level`] |
 //!
 //! Compatibility starts with level 6. Levels 1 to 5 belong to 0.5.0 and earlier, whose nodes and files are refused.
 //!
@@ -35,6 +36,30 @@ impl Level {
     pub const EMPTY: Level = Level(1);
     /// The lowest level from which a cluster can be upgraded.
     pub const FIRST: Level = Level(6);
+    /// The metadata records an operator's reassignment until the nodes that it removes hold nothing of the partition.
+    pub const REASSIGNMENTS: Level = Level(7);
+    /// A former leader forwards the writes and reads of Kafka clients that have an old route.
+    pub const OLD_ROUTES: Level = Level(7);
+    /// A leader whose streams are full asks other nodes to test their link.
+    pub const LINK_TESTS: Level = Level(7);
+    /// A leader tells the node that has forwarded a write that it is still working on it.
+    pub const WORKING_FRAMES: Level = Level(7);
+    /// A node that is shutting down says so in its report for the ISR.
+    pub const STOPPING_REPORTS: Level = Level(7);
+    /// Repair and balancing keep several reads of a segment in flight.
+    pub const READ_AHEAD: Level = Level(7);
+    /// The command that begins a recovery names its cause.
+    pub const RECOVERY_CAUSES: Level = Level(7);
+    /// A node that reports its delays adds how fast its disk is writing.
+    pub const DISK_SPEEDS: Level = Level(7);
+    /// The nodes record the space on their disks in the metadata.
+    pub const SPACE_REPORTS: Level = Level(7);
+    /// Sealed segments move only to listed replica sets. Earlier releases would move them off the list again.
+    pub const COPYSETS: Level = Level(7);
+    /// A topic can say in which racks its leaders belong.
+    pub const LEADER_RACKS: Level = Level(7);
+    /// Raft's heartbeats have a short form.
+    pub const SHORT_HEARTBEATS: Level = Level(7);
 }
 
 impl Default for Level {
@@ -59,7 +84,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level(6), max: Level(6) };
+    pub const SUPPORTED: Levels = Levels { min: Level(6), max: Level(7) };
 
     pub fn contains(self, level: Level) -> bool {
         (self.min..=self.max).contains(&level)

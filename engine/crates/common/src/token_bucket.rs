@@ -44,11 +44,19 @@ impl TokenBucket {
     /// Takes `tokens` from the bucket, and returns the time until it is out of debt. Charging 0 only asks.
     pub fn charge(&self, tokens: u64, now: Instant) -> Duration {
         let now_ns = now.saturating_duration_since(self.origin).as_nanos() as u64;
-        let cost_ns = (u128::from(tokens) * SECOND_NS).div_ceil(self.tokens_per_second.into());
-        let after = |before: u64| before.max(now_ns).saturating_add(cost_ns.try_into().unwrap_or(u64::MAX));
-        let (Ok(before) | Err(before)) =
-            self.full_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(after(before)));
+        let cost_ns = self.cost_ns(tokens);
+        let after = |before: u64| before.max(now_ns).saturating_add(cost_ns);
+        let before = self.full_at_ns.update(Ordering::Relaxed, Ordering::Relaxed, after);
         Duration::from_nanos(after(before) - now_ns).saturating_sub(self.burst)
+    }
+
+    /// Returns the time in which an empty bucket saves up `tokens`, or as many as it can hold.
+    pub fn time_to_save(&self, tokens: u64) -> Duration {
+        Duration::from_nanos(self.cost_ns(tokens)).min(self.burst)
+    }
+
+    fn cost_ns(&self, tokens: u64) -> u64 {
+        (u128::from(tokens) * SECOND_NS).div_ceil(self.tokens_per_second.into()).try_into().unwrap_or(u64::MAX)
     }
 
     /// Takes `bytes` from the bucket, and waits until it is out of debt.

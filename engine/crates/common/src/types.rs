@@ -399,6 +399,15 @@ pub struct DiskUsage {
     pub incoming_bytes: u64,
 }
 
+/// The segments that have a whole write quorum in one rack, and that the cluster cannot spread.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exposure {
+    /// No node that could take a replica is running and has room for it.
+    pub blocked: u64,
+    /// The cluster has too few racks for their number of replicas.
+    pub lacking_racks: u64,
+}
+
 /// How close a node is to slowing its writers or to running out of disk space, from 0 to 100.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Pressure(u8);
@@ -469,6 +478,9 @@ pub struct Delays {
     pub disk_ms: u32,
     /// How long a task has waited for a request thread, in milliseconds.
     pub threads_ms: u32,
+    /// How fast the disk has just been writing, or zero if that is unknown. Only nodes tell each other.
+    #[serde(default, skip_serializing_if = "crate::level::is_default")]
+    pub disk_bytes_per_s: u64,
 }
 
 impl Delays {

@@ -40,7 +40,7 @@ pub const KAFKAS_RULES: &[(&str, &str)] = &[
     ("transaction-max-timeout-ms", "900000"),
     // Groups.
     ("group-empty-retention-ms", "600000"),
-    ("group-extensions", "none"),
+    ("group-extensions", "false"),
     ("group-share-min-heartbeat-interval-ms", "5000"),
     ("group-share-max-heartbeat-interval-ms", "15000"),
     ("group-share-min-session-timeout-ms", "45000"),

@@ -1,8 +1,5 @@
 //! The settings of Kafka's groups. Where Kafka has the same setting, the flag has its name.
 
-use std::fmt;
-use std::str::FromStr;
-
 use clap::Args;
 
 use super::validate::require;
@@ -10,86 +7,6 @@ use super::{ConfigError, GROUPS};
 
 /// The longest lock in a share group, and the longest delay before a redelivery.
 pub const SHARE_DELAY_MS_MAX: u64 = 12 * 3_600_000;
-
-/// Something that groups do in Walrus, and never do in Kafka.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Extension {
-    /// `DescribeGroups` also describes the groups of KIP-848.
-    DescribeAsClassic,
-    /// A share group has the setting `share.redelivery.backoff.ms`.
-    Backoff,
-    /// A share group starts where its subscription found a partition, rather than its first fetch.
-    EarlyStart,
-    /// A share fetch never exceeds its maximum of records to complete a batch.
-    ExactPolls,
-    /// A dead letter has its record's headers and timestamp, and is a full copy by default.
-    FullLetters,
-    /// A last delivery comes alone even if it is the second one.
-    LoneSecondDelivery,
-    /// A setting creates a share group, and is deleted with it.
-    OwnedSettings,
-    /// Any finished record may be acknowledged again, rather than only those before the start offset.
-    RepeatedAcks,
-    /// Finished records do not count towards `share.partition.max.record.locks`.
-    SparseLocks,
-    /// Each member of a share group gets all partitions, rather than its part of them.
-    WideAssignment,
-}
-
-const EXTENSIONS: [(Extension, &str); 10] = [
-    (Extension::DescribeAsClassic, "describe-as-classic"),
-    (Extension::Backoff, "backoff"),
-    (Extension::EarlyStart, "early-start"),
-    (Extension::ExactPolls, "exact-polls"),
-    (Extension::FullLetters, "full-letters"),
-    (Extension::LoneSecondDelivery, "lone-second-delivery"),
-    (Extension::OwnedSettings, "owned-settings"),
-    (Extension::RepeatedAcks, "repeated-acks"),
-    (Extension::SparseLocks, "sparse-locks"),
-    (Extension::WideAssignment, "wide-assignment"),
-];
-
-/// A set of [`Extension`]s.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Extensions(u16);
-
-impl Extensions {
-    pub const NONE: Self = Extensions(0);
-    pub const ALL: Self = Extensions((1 << EXTENSIONS.len()) - 1);
-
-    pub fn has(self, extension: Extension) -> bool {
-        self.0 & 1 << extension as u16 != 0
-    }
-}
-
-impl FromStr for Extensions {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "all" => Ok(Extensions::ALL),
-            "none" => Ok(Extensions::NONE),
-            _ => text.split(',').try_fold(Extensions::NONE, |set, name| {
-                let known = EXTENSIONS.iter().find(|(_, known)| *known == name);
-                let expected = || format!("expected all, none, or some of {}", EXTENSIONS.map(|it| it.1).join(","));
-                Ok(Extensions(set.0 | 1 << known.ok_or_else(expected)?.0 as u16))
-            }),
-        }
-    }
-}
-
-impl fmt::Display for Extensions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Extensions::ALL => f.write_str("all"),
-            Extensions::NONE => f.write_str("none"),
-            _ => {
-                let names: Vec<_> = EXTENSIONS.iter().filter(|it| self.has(it.0)).map(|it| it.1).collect();
-                f.write_str(&names.join(","))
-            }
-        }
-    }
-}
 
 /// The flags of groups. Use the same values on all nodes.
 #[derive(Debug, Clone, Args)]
@@ -111,10 +28,10 @@ pub struct GroupConfig {
     #[arg(long = "group-empty-retention-ms", value_name = "MS", help_heading = GROUPS)]
     #[arg(default_value_t = GroupConfig::default().empty_retention_ms)]
     pub empty_retention_ms: u64,
-    /// Where groups go beyond Kafka's: `all`, `none`, or some of the names in docs/queues.md, separated by commas.
-    #[arg(long = "group-extensions", value_name = "NAMES", help_heading = GROUPS)]
-    #[arg(default_value_t = GroupConfig::default().extensions)]
-    pub extensions: Extensions,
+    /// Let share groups go beyond Kafka's where that protects records or throughput. docs/queues.md lists how.
+    #[arg(long = "group-extensions", action = clap::ArgAction::Set, value_name = "BOOL", help_heading = GROUPS)]
+    #[arg(default_value_t = GroupConfig::default().has_extensions)]
+    pub has_extensions: bool,
 
     /// Session timeout of Kafka consumers with `group.protocol=consumer`, which cannot request one.
     #[arg(long = "group-consumer-session-timeout-ms", value_name = "MS", help_heading = GROUPS)]
@@ -180,7 +97,7 @@ impl Default for GroupConfig {
             max_session_timeout_ms: 1_800_000,
             initial_rebalance_delay_ms: 300,
             empty_retention_ms: 0,
-            extensions: Extensions::ALL,
+            has_extensions: true,
             consumer_session_timeout_ms: 45_000,
             consumer_heartbeat_interval_ms: 5_000,
             consumer_assignment_interval_ms: 1_000,
@@ -231,22 +148,5 @@ impl GroupConfig {
         ranges.into_iter().try_for_each(|(flag, value, range)| {
             require(range.contains(&value), flag, &format!("must be from {} to {}", range.start(), range.end()))
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_extension_has_a_documented_name_that_selects_only_it() {
-        for (extension, name) in EXTENSIONS {
-            let set: Extensions = name.parse().unwrap();
-            assert!(set.has(extension) && Extensions::ALL.has(extension));
-            assert_eq!(set.to_string(), name);
-            assert!(include_str!("../../../../docs/queues.md").contains(&format!("`{name}`")), "{name}");
-        }
-        assert_eq!("backoff,early-start".parse::<Extensions>().unwrap().to_string(), "backoff,early-start");
-        assert!("backoff,".parse::<Extensions>().is_err());
     }
 }

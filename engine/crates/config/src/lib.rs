@@ -41,7 +41,7 @@ pub use self::address::{Auth, ListenerConfig};
 pub use self::command::{CHECK_CONFIG, command};
 pub use self::declared_topic::DeclaredTopic;
 pub use self::dev::{KAFKAS_RULES, replaces};
-pub use self::groups::{Extension, Extensions, GroupConfig, SHARE_DELAY_MS_MAX};
+pub use self::groups::{GroupConfig, SHARE_DELAY_MS_MAX};
 pub use self::listing::Listed;
 pub(crate) use self::listing::Listing;
 pub use self::load::LoadError;
@@ -326,7 +326,7 @@ pub struct Config {
     /// It can be at most 1/64 of the memory, which also lowers the default.
     #[arg(long, value_name = "BYTES", default_value_t = Config::default().max_frame_bytes, help_heading = LIMITS)]
     pub max_frame_bytes: usize,
-    /// Maximum size of a Kafka request, like `socket.request.max.bytes` in Kafka. The memory limits it too.
+    /// Maximum size of a Kafka request, like `socket.request.max.bytes` in Kafka. By default at least 100 MiB.
     #[arg(long, value_name = "BYTES", help_heading = LIMITS)]
     pub socket_request_max_bytes: Option<usize>,
     /// How long a request waits for a partition leader, for a cursor to be stored or for reply memory before it fails.

@@ -172,7 +172,7 @@ fn parse(merged: &[Assignment<'_>]) -> Result<Config, LoadError> {
     let parsed = setting::parser().try_get_matches_from(line).and_then(|matches| Config::from_arg_matches(&matches));
     parsed.map_err(|error| {
         // clap describes the argument as `--name <VALUE>`.
-        let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+        let argument = error.get(ContextKind::InvalidArg).map_or_default(ToString::to_string);
         let assignment = argument.trim_start_matches('-').split(' ').next().and_then(|name| find(merged, name));
         let rendered = error.to_string();
         let summary = rendered.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();

@@ -25,6 +25,8 @@ const MEMORY_MIN: MemoryLimit = MemoryLimit::of(64 << 20);
 const TIERING_MEMORY_MIN: MemoryLimit = MemoryLimit::of(512 << 20);
 /// Requests may get this fraction of the limit, and so may replies.
 const REQUEST_SHARE: usize = 16;
+/// A single reply may be this many times as large as the budget for all.
+const OVERSIZE_FACTOR: usize = 4;
 /// The memory for requests holds this many of the largest frames, or this many of a topic's largest batches.
 const FRAMES_MIN: usize = 4;
 const BATCHES_MIN: usize = 2;
@@ -116,6 +118,17 @@ impl Config {
     /// larger than [`Config::batch_bytes_max`], but not larger than this.
     pub fn readable_bytes_max(&self) -> usize {
         2 * self.batch_bytes_max()
+    }
+
+    /// Returns the size of the largest reply. One that exceeds the budget for replies takes all of it, because a batch
+    /// that was stored with more memory would otherwise hold up its consumers for good.
+    pub fn reply_bytes_max(&self) -> usize {
+        OVERSIZE_FACTOR * self.budgets.request_memory_bytes
+    }
+
+    /// Returns the smallest limit with which a node can send a reply of `bytes`, with the default budgets.
+    pub fn memory_for_replies(bytes: usize) -> MemoryLimit {
+        at_least(bytes.saturating_mul(REQUEST_SHARE / OVERSIZE_FACTOR))
     }
 
     /// Returns the smallest limit with which a node can accept batches of `bytes`.

@@ -26,6 +26,12 @@ pub struct Counters {
     pub bytes_out: AtomicU64,
     /// Client connections closed because of a timeout.
     pub connection_timeouts: AtomicU64,
+    /// Bytes of Kafka batches that this node has forwarded to their leader.
+    pub forwarded_produce_bytes: AtomicU64,
+    /// Bytes of records that this node has sent to Kafka consumers with an old route.
+    pub forwarded_fetch_bytes: AtomicU64,
+    /// Times that a Kafka consumer was referred to another node.
+    pub referrals: AtomicU64,
     pub kafka: ProtocolCounters,
     pub text: ProtocolCounters,
 }
@@ -51,6 +57,9 @@ impl Default for Counters {
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
             connection_timeouts: AtomicU64::new(0),
+            forwarded_produce_bytes: AtomicU64::new(0),
+            forwarded_fetch_bytes: AtomicU64::new(0),
+            referrals: AtomicU64::new(0),
             kafka: ProtocolCounters::default(),
             text: ProtocolCounters::default(),
         }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 /// A failure to inject or undo a fault.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The process lacks the privileges to mount file systems.
+    /// The process lacks the privileges to mount file systems or to create namespaces.
     #[error("mounting requires root; run with sudo, or start the container with --privileged")]
     NotAllowed,
     /// The kernel lacks a feature.

@@ -33,7 +33,7 @@ impl FileSystem {
     pub(crate) fn make(self, image: &Path, block_bytes: u64, files: Option<u64>) -> Result<(), Error> {
         let (program, options) = match self {
             FileSystem::Ext4 => {
-                let inodes = files.map(|files| format!("-N {files}")).unwrap_or_default();
+                let inodes = files.map_or_default(|files| format!("-N {files}"));
                 ("mke2fs", format!("-F -t ext4 -b {block_bytes} -E nodiscard,lazy_itable_init=1 {inodes}"))
             }
             FileSystem::Xfs => ("mkfs.xfs", format!("-f -K -b size={block_bytes}")),

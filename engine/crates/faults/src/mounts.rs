@@ -23,6 +23,10 @@ pub fn isolate_mounts() -> Result<(), Error> {
     if DONE.get() {
         return Ok(());
     }
+    // After `allow_networks`, the kernel would grant the namespace, but no block device and no disk's file system.
+    if !rustix::process::geteuid().is_root() {
+        return Err(Error::NotAllowed);
+    }
     match unshare_mounts() {
         Ok(()) => {
             DONE.set(true);

@@ -4,12 +4,12 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use crate::{Error, mounts};
+use crate::{Error, FileSystem, mounts};
 
 /// Size of each write when filling the disk.
 const PIECE_BYTES: usize = 4096;
 
-/// A tmpfs that stays mounted until it is dropped.
+/// A file system that stays mounted until it is dropped.
 #[derive(Debug)]
 pub struct SmallDisk {
     at: PathBuf,
@@ -21,6 +21,18 @@ impl SmallDisk {
         mounts::isolate_mounts()?;
         let options = format!("size={bytes},nr_inodes={files}");
         mounts::mount(&["-t", "tmpfs", "-o", &options], Path::new("walrus-faults"), at)?;
+        Ok(SmallDisk { at: at.to_owned() })
+    }
+
+    /// Like [`SmallDisk::mount`], for a real file system of `bytes` on a loop device.
+    pub fn format(at: &Path, kind: FileSystem, bytes: u64) -> Result<Self, Error> {
+        mounts::isolate_mounts()?;
+        let image = at.with_extension("image");
+        File::create(&image).and_then(|file| file.set_len(bytes)).map_err(Error::io("create the image"))?;
+        kind.make(&image, PIECE_BYTES as u64, None)?;
+        mounts::mount(&["-o", "loop"], &image, at)?;
+        // The loop device keeps the image until it is unmounted.
+        fs::remove_file(&image).map_err(Error::io("remove the image"))?;
         Ok(SmallDisk { at: at.to_owned() })
     }
 

@@ -58,7 +58,7 @@ impl WriteThrottle {
 
     /// Returns the words that precede a command so that the limit applies to it.
     pub(crate) fn command_prefix(&self) -> Vec<String> {
-        self.group.as_deref().map(joining).unwrap_or_default()
+        self.group.as_deref().map_or_default(joining)
     }
 }
 

@@ -47,8 +47,9 @@ fn a_disk_limits_writeback_and_frees_space_when_its_limits_are_lifted() {
 fn a_link_limits_each_direction() {
     let Some(link) = or_skip(ThrottledLink::connect(1)) else { return };
     link.set_speed(BYTES_PER_S).expect("a limit");
-    let listener = TcpListener::bind("198.18.0.254:7000").expect("the bridge's address");
-    let script = format!("exec 3<> /dev/tcp/198.18.0.254/7000; head -c {BYTES} /dev/zero >&3; cat <&3 > /dev/null");
+    let clients = link.clients_address();
+    let listener = TcpListener::bind((clients, 7000)).expect("the bridge's address");
+    let script = format!("exec 3<> /dev/tcp/{clients}/7000; head -c {BYTES} /dev/zero >&3; cat <&3 > /dev/null");
 
     let started = Instant::now();
     let mut node = shell(&link.command_prefix(), &script).spawn().expect("bash");

@@ -6,9 +6,10 @@ use futures_util::{StreamExt, stream};
 use walrus_broker::{Broker, RETRY_INTERVAL};
 use walrus_common::types::Offset;
 use walrus_context::access::Operation;
+use walrus_context::error::BrokerError;
 use walrus_partitions::partition::{Partition, Route};
-use walrus_partitions::read::Isolation;
-use walrus_partitions::read::time_search::{first_since, max_timestamp};
+use walrus_partitions::read::forward::{FoundOffset, OffsetQuery};
+use walrus_partitions::read::{Isolation, ReadError};
 use walrus_server::kafka::errors::Code;
 use walrus_server::kafka::handler::RequestContext;
 use walrus_server::kafka::leader_wait::LeaderWait;
@@ -17,7 +18,8 @@ use walrus_server::kafka::messages::records::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
     ListOffsetsTopicResponse,
 };
-use walrus_server::kafka::{internal_name, isolation};
+use walrus_server::kafka::old_routes::OldRoutes;
+use walrus_server::kafka::{internal_name, isolation, leaders};
 
 use super::repeated::Repeated;
 
@@ -54,10 +56,10 @@ async fn find_all<'a>(
     requested: &[ListOffsetsTopic<'a>],
     isolation: Isolation,
 ) -> Vec<ListOffsetsTopicResponse<'a>> {
-    let RequestContext { broker, session, version, .. } = context;
+    let RequestContext { broker, session, version, old_routes, .. } = context;
     // All partitions share one deadline, because the client has a timeout for the whole request.
     let timeout = broker.context.request_timeout();
-    let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum());
+    let deadline = LeaderWait::new(timeout, requested.iter().map(|topic| topic.partitions.len()).sum(), *old_routes);
 
     let mut lookup = Lookup::default();
     let mut wanted = Vec::new();
@@ -127,17 +129,10 @@ async fn find(
         _ => {}
     }
 
-    // Called only for its error, which rejects the request unless this node is the leader. The search must cover
-    // everything up to the high watermark, and only the leader knows that.
-    end(broker, partition, Isolation::ReadUncommitted, deadline).await?;
-    let search = async {
-        match time_ms {
-            MAX_TIMESTAMP => max_timestamp(&broker.log, partition).await,
-            _ => first_since(&broker.log, partition, time_ms).await,
-        }
+    let query = if time_ms == MAX_TIMESTAMP { OffsetQuery::MaxTimestamp } else { OffsetQuery::FirstSince(time_ms) };
+    let Some((time_ms, offset)) = find_at_leader(broker, partition, query, deadline).await? else {
+        return Ok((-1, -1));
     };
-    let found = tokio::time::timeout_at(deadline.deadline, search).await.map_err(|_| Code::RequestTimedOut)?;
-    let Some((time_ms, offset)) = found.map_err(|error| Code::from(error.kind))? else { return Ok((-1, -1)) };
 
     let offset = offset.0 as i64;
     let is_visible =
@@ -168,25 +163,54 @@ async fn find_tiered(
     })
 }
 
-/// Returns the offset up to which a consumer with this isolation level may read. Waits until the deadline if this node
-/// is about to lead the partition, or if it has no leader yet.
-pub(crate) async fn end(
+/// Returns the offset up to which a consumer with this isolation level may read.
+async fn end(
     broker: &Broker,
     partition: &Arc<Partition>,
     isolation: Isolation,
     deadline: LeaderWait,
 ) -> Result<i64, Code> {
+    let found = find_at_leader(broker, partition, OffsetQuery::End(isolation), deadline).await?;
+    found.map(|(_, end)| end.0 as i64).ok_or(Code::NotLeaderOrFollower)
+}
+
+/// Answers a query as the leader, or has the leader answer it for a client with an old route. Waits until the deadline
+/// if this node is about to lead the partition, or if it has no leader yet.
+pub(crate) async fn find_at_leader(
+    broker: &Broker,
+    partition: &Arc<Partition>,
+    query: OffsetQuery,
+    deadline: LeaderWait,
+) -> Result<FoundOffset, Code> {
+    let log = &broker.log;
+    let is_search = matches!(query, OffsetQuery::FirstSince(_) | OffsetQuery::MaxTimestamp);
+    // A client that may not cope with a rejection can have reached the new leader before the metadata has.
+    let mut must_catch_up = deadline.old_routes != OldRoutes::Rejected;
+
     loop {
-        let end = broker.log.end_offset(partition, isolation).await.map_err(|rejection| Code::from(rejection.kind))?;
-        if let Some(end) = end {
-            return Ok(end.0 as i64);
-        }
-        match partition.route() {
-            Route::Here | Route::Wait if !deadline.is_over(&broker.log, partition) => {}
-            Route::Deleted => return Err(Code::UnknownTopicOrPartition),
+        let attempt = match partition.route() {
+            Route::Node(leader) if deadline.may_forward(log, partition) => {
+                log.find_offset_at(leader, partition.id, query)
+            }
+            Route::Node(_) if std::mem::take(&mut must_catch_up) => {
+                leaders::catch_up(log, deadline.old_routes).await;
+                continue;
+            }
             // The client refreshes its metadata and retries at the leader.
-            _ => return Err(Code::NotLeaderOrFollower),
+            Route::Node(_) => return Err(Code::NotLeaderOrFollower),
+            Route::Deleted => return Err(Code::UnknownTopicOrPartition),
+            Route::Here | Route::Wait => log.find_offset(partition, query),
+        };
+        let found = if is_search {
+            tokio::time::timeout_at(deadline.deadline, attempt).await.map_err(|_| Code::RequestTimedOut)?
+        } else {
+            attempt.await
+        };
+
+        match found {
+            Ok(found) => return Ok(found),
+            Err(ReadError::NotHere(_)) if !deadline.is_over(log, partition) => tokio::time::sleep(RETRY_INTERVAL).await,
+            Err(error) => return Err(BrokerError::from(error).kind.into()),
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use walrus_broker::{Broker, topics};
-use walrus_common::types::{NodeId, Rotation, TopicSettings};
+use walrus_common::types::NodeId;
 use walrus_context::Context;
 use walrus_context::access::{Operation, Resource, Session};
 use walrus_context::error::ErrorKind;
@@ -187,10 +187,7 @@ pub(crate) async fn find_or_create<'a>(
 }
 
 async fn create(broker: &Broker, session: &Session, name: &str) -> Result<(), Code> {
-    let partitions = Some(broker.context.config.kafka_partitions);
-    let rotation = Some(Rotation::Load);
-    let settings = TopicSettings { partitions, rotation, ..TopicSettings::default() };
-    match topics::register_for(broker, session, name, settings).await {
+    match topics::auto_create(broker, session, name).await {
         // Another client has just created the topic with different settings.
         Err(rejection) if rejection.kind == ErrorKind::TopicExists => Ok(()),
         created => created.map_err(|rejection| code_of(rejection.kind)),
@@ -210,15 +207,18 @@ fn code_of(kind: ErrorKind) -> Code {
     }
 }
 
-/// Returns the replicas of a partition's open segment, starting with its leader. If the segment has too few, the list
-/// is padded with other nodes, which appear as out of sync.
-fn replicas_of(state: &State, info: &PartitionInfo) -> Vec<NodeId> {
-    let mut replicas: Vec<NodeId> = info.last().replicas.iter().map(|replica| replica.node_id).collect();
-    let lacking = state.target_replicas(&state.topic_of(info).config).saturating_sub(replicas.len());
-    let others = state.nodes.keys().filter(|id| !state.leaving.contains(id)).copied();
-    let others: Vec<NodeId> = others.filter(|id| !replicas.contains(id)).take(lacking).collect();
-    replicas.extend(others);
-    replicas
+/// Pads a partition's `replicas` to its replication factor with other nodes, which appear as out of sync. A node that is
+/// down comes first, because it is the likely cause, and then come those of the open segment.
+fn pad(replicas: &mut Vec<NodeId>, state: &State, info: &PartitionInfo, unreachable: &BTreeSet<NodeId>) {
+    let target = state.target_replicas(&state.topic_of(info).config);
+    for node_id in unreachable.iter().copied().chain(info.last().nodes()).chain(state.nodes.keys().copied()) {
+        if replicas.len() >= target {
+            return;
+        }
+        if !replicas.contains(&node_id) && !state.leaving.contains(&node_id) {
+            replicas.push(node_id);
+        }
+    }
 }
 
 /// Describes the partitions of a topic that have these indexes. Returns `None` if the topic does not exist.
@@ -231,7 +231,8 @@ pub(crate) fn describe(
 ) -> Option<MetadataResponseTopic> {
     let (first, partitions) = broker.context.metadata.view(|state| {
         let describe = |info: &PartitionInfo| {
-            let replicas = replicas_of(state, info);
+            let mut replicas = states.replicas(state, info);
+            pad(&mut replicas, state, info, unreachable);
             let in_sync = states.in_sync(state, info).into_iter().filter(|id| !unreachable.contains(id));
             let offline = replicas.iter().copied().filter(|id| unreachable.contains(id));
             // Read the leader and its epoch from the same metadata state. A client that got the new epoch with the old

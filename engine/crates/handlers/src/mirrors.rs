@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout_at};
 use walrus_broker::settings::Change;
 use walrus_broker::{Broker, mirrors};
 use walrus_common::records::kafka::{BadBatch, Header, RecordBatch};
-use walrus_common::types::{Offset, Rotation, TopicSettings};
+use walrus_common::types::{Offset, TopicSettings};
 use walrus_context::access::{Operation, audit};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_lifecycle::retention;
@@ -39,7 +39,6 @@ pub(crate) async fn create(context: &RequestContext<'_>, request: CreateMirrorRe
         for pair in request.register.split_whitespace() {
             settings.set(pair).map_err(|error| (Code::InvalidConfig, error.to_string()))?;
         }
-        settings.rotation.get_or_insert(Rotation::Load);
         let changes: Vec<_> = request.settings.iter().map(|it| Change::set(it.name, Some(it.value))).collect();
         let created = mirrors::create(broker, session, name, request.source, settings, &changes).await;
         if created != Ok(false) {
@@ -72,7 +71,7 @@ async fn respond(broker: &Broker, name: Result<&str, ApiError>) -> MirrorRespons
     match async { mirrors::find(broker, name?).await.map_err(|rejection| api_error(&rejection)) }.await {
         Ok(topic) => MirrorResponse {
             promoted: topic.config.mirror.as_ref().is_some_and(|mirror| mirror.promoted),
-            source: topic.config.mirror.map(|mirror| mirror.source).unwrap_or_default(),
+            source: topic.config.mirror.map_or_default(|mirror| mirror.source),
             partitions: topic.config.partitions as i32,
             batch_bytes_max: broker.context.config.batch_bytes_max() as i32,
             ends: topic.promoted_ends.iter().map(|end| end.0 as i64).collect(),

@@ -6,7 +6,7 @@
 
 use walrus_broker::Broker;
 use walrus_context::access::Operation;
-use walrus_partitions::read::Isolation;
+use walrus_partitions::read::forward::OffsetQuery;
 use walrus_server::kafka::errors::Code;
 use walrus_server::kafka::handler::RequestContext;
 use walrus_server::kafka::internal_name;
@@ -18,15 +18,16 @@ use walrus_server::kafka::messages::records::{
     OffsetForLeaderTopicResult,
 };
 
-use super::list_offsets::end;
+use super::list_offsets::find_at_leader;
 
 pub(crate) async fn offset_for_leader_epoch<'a>(
     context: &RequestContext<'_>,
     request: OffsetForLeaderEpochRequest<'a>,
 ) -> OffsetForLeaderEpochResponse<'a> {
-    let RequestContext { broker, session, .. } = context;
+    let RequestContext { broker, session, old_routes, .. } = context;
     let timeout = broker.context.request_timeout();
-    let deadline = LeaderWait::new(timeout, request.topics.iter().map(|topic| topic.partitions.len()).sum());
+    let deadline =
+        LeaderWait::new(timeout, request.topics.iter().map(|topic| topic.partitions.len()).sum(), *old_routes);
     let mut lookup = Lookup::default();
     let mut topics = Vec::new();
     for topic in &request.topics {
@@ -56,11 +57,10 @@ async fn end_of_epoch(
         // instead of returning an error, after which librdkafka would wait 500 ms.
         let _ = lookup.catch_up(&broker.log).await;
     }
-    // `end` fails unless this node is the leader, which alone knows the high watermark. Its result, the end of the
-    // records, is not used: a consumer that has read records that were lost since has a position in the gap between
-    // that end and the high watermark, and must not be moved back.
-    end(broker, &partition, Isolation::ReadUncommitted, deadline).await?;
-    let end_offset = partition.offsets().high_watermark.0 as i64;
+    // The end of the records would not do: a consumer that has read records that were lost since has a position in the
+    // gap between that end and the high watermark, and must not be moved back.
+    let found = find_at_leader(broker, &partition, OffsetQuery::HighWatermark, deadline).await?;
+    let end_offset = found.ok_or(Code::NotLeaderOrFollower)?.1.0 as i64;
     let current = current_epoch(&broker.context, partition.id).unwrap_or(i32::MAX);
     let leader_epoch = wanted.leader_epoch.min(current);
     Ok(EpochEndOffset { error_code: Code::None, partition: wanted.partition, leader_epoch, end_offset })

@@ -39,6 +39,7 @@ pub(crate) fn follow(
 
         let mut old = chain.segments.split_off(chain.segments.partition_point(|entry| entry.number < complete_from));
         for segment in &info.segments {
+            chain.history.record(segment, log.context().config.node_id);
             if segment.number < complete_from {
                 let index = chain.segments.binary_search_by_key(&segment.number, |entry| entry.number);
                 let entry = &mut chain.segments[index.expect("an earlier pass has added the segment")];

@@ -1,4 +1,5 @@
-//! Removes a departing node from the replica sets of sealed segments once enough complete replicas remain.
+//! Removes a departing node from the replica sets of sealed segments once enough complete replicas remain. A node
+//! departs from all partitions if it is being decommissioned, and from one if a reassignment does not list it.
 //!
 //! The metadata does not prove that a replica is complete, so the remaining replica with the lowest node id first reads
 //! the segment's last record from each of the others.
@@ -110,14 +111,15 @@ async fn propose(log: &Log, Departure { spec, from, to, .. }: Departure) -> Resu
 }
 
 fn plan(log: &Log, state: &State, repairs: &Repairs, affected: &mut PartitionIndex) -> Vec<Departure> {
-    if state.leaving.is_empty() {
-        return Vec::new();
-    }
-    let is_left = |info: &SegmentInfo| info.replicas.iter().any(|replica| state.leaving.contains(&replica.node_id));
-    let partitions = affected.filter(state, |partition| partition.segments.count_by_replicas(is_left) > 0);
-    partitions
+    let is_left = |partition: &PartitionInfo, info: &SegmentInfo| {
+        info.nodes().any(|node_id| state.leaving.contains(&node_id) || partition.is_reassigned_from(node_id))
+    };
+    let is_affected =
+        |partition: &PartitionInfo| partition.segments.replica_sets().any(|(info, _)| is_left(partition, info));
+    affected
+        .filter(state, is_affected)
         .flat_map(|partition| partition.segments.iter().map(move |info| (partition, info)))
-        .filter(|(_, info)| is_left(info))
+        .filter(|(partition, info)| is_left(partition, info))
         .filter_map(|(partition, info)| departure(log, state, partition, info, repairs))
         .take(SEGMENTS_MAX)
         .collect()
@@ -131,17 +133,28 @@ fn departure(
     repairs: &Repairs,
 ) -> Option<Departure> {
     let Phase::Sealed { count, .. } = info.phase else { return None };
+    let config = &state.topic_of(partition).config;
+    let target = state.target_replicas(config);
     let leaves = |replica: &Replica| state.leaving.contains(&replica.node_id);
-    let to: Vec<Replica> = info.replicas.iter().filter(|one| state.exists(one) && !leaves(one)).cloned().collect();
+    let mut to: Vec<Replica> = info.replicas.iter().filter(|one| state.exists(one) && !leaves(one)).cloned().collect();
+
+    // Until the nodes of a reassignment have the segment, the others keep it. A leaving node does not wait for that.
+    let is_listed = |replica: &Replica| !partition.is_reassigned_from(replica.node_id);
+    if to.iter().filter(|replica| is_listed(replica)).count() >= target {
+        to.retain(is_listed);
+    }
+    if to == info.replicas {
+        return None;
+    }
+
     let me = log.context().config.node_id;
     let asks = to.iter().map(|replica| replica.node_id).min() == Some(me);
-    let config = &state.topic_of(partition).config;
     let spec = segment_spec(partition.id, config, info);
     let is_verified = repairs.is_verified(spec.uid);
     // Do not wait for the repair job to verify an output of compaction. Frequent passes could replace the file between
     // that job's round and this one every time, and the node would never leave.
     let is_synced_output = info.rewrite != 0 && !info.incomplete.contains(&me);
-    let due = to.len() >= state.target_replicas(config) && asks && (is_verified || is_synced_output);
+    let due = to.len() >= target && asks && (is_verified || is_synced_output);
     due.then(|| Departure { spec, count, from: info.replicas.clone(), to, is_verified })
 }
 

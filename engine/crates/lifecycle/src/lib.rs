@@ -25,4 +25,5 @@ pub mod recovery;
 pub mod removal;
 pub mod repair;
 pub mod retention;
+pub mod space_report;
 pub mod tiering;

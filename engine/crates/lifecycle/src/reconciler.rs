@@ -18,12 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use walrus_common::causes::RecoveryCause;
 use walrus_common::collections::SortCold;
 use walrus_common::platform::exec;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{
-    ChainVersion, PartitionInfo, PartitionsVersion, Phase, SegmentAt, SegmentInfo, State, TopicConfig,
+    ChainVersion, INTERNAL_TOPICS, PartitionInfo, PartitionsVersion, Phase, SegmentAt, SegmentInfo, State, TopicConfig,
 };
 use walrus_partitions::partition::transactions::try_last_stable_offset;
 use walrus_partitions::partition::{AppendState, Chain, Partition, Route};
@@ -208,6 +209,9 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
     let mut work = Work::default();
     for Changed { info, complete_from, config } in changes.partitions {
         let partition = log.partitions().by_id(info.id).unwrap_or_else(|| {
+            if INTERNAL_TOPICS.contains(&&*info.topic) {
+                log.store().health().open_reserve_to(info.id);
+            }
             let partition = Arc::new(Partition::new(&info, &config, log.partitions().activities()));
             log.partitions().insert(&partition);
             partition
@@ -224,7 +228,7 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
     open(log, work.openings);
     if !work.left_open.is_empty() {
         let log = Arc::clone(log);
-        tokio::spawn(async move { rollover::begin_seal(&log, work.left_open).await });
+        tokio::spawn(async move { rollover::begin_seal(&log, work.left_open, RecoveryCause::Restart).await });
     }
     if !work.recoveries.is_empty() {
         tokio::spawn(recovery::run(Arc::clone(log), owned.recoveries.clone(), work.recoveries));
@@ -447,11 +451,12 @@ fn decline(log: &Arc<Log>, segments: Vec<SegmentAt>) {
     let log = Arc::clone(log);
     tokio::spawn(async move {
         tokio::time::sleep(DECLINE_PAUSE).await;
-        rollover::begin_seal(&log, segments).await;
+        rollover::begin_seal(&log, segments, RecoveryCause::FailedWrite).await;
     });
 }
 
 fn lead(log: &Log, chain: &mut Chain, segment: Segment, info: &SegmentInfo) {
+    let id = segment.spec().uid.partition_id;
     if let Some(last) = chain.segments.back_mut() {
         last.segment = Some(segment);
     }
@@ -459,7 +464,7 @@ fn lead(log: &Log, chain: &mut Chain, segment: Segment, info: &SegmentInfo) {
     chain.cursors_here = true;
     chain.writing = AppendState::Open;
     rollover::record_end(log, chain);
-    disk_full::reject_if_disk_blocked(log, chain);
+    disk_full::reject_if_disk_blocked(log, id, chain);
 }
 
 /// Removes a deleted partition, and returns the segments to discard.

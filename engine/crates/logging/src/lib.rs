@@ -50,7 +50,7 @@ pub fn start(filter: &str) -> io::Result<()> {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let backtrace = Some(Backtrace::capture()).filter(|trace| trace.status() == BacktraceStatus::Captured);
-        let backtrace = backtrace.map(|trace| format!("\n{trace}")).unwrap_or_default();
+        let backtrace = backtrace.map_or_default(|trace| format!("\n{trace}"));
         print(&format!("thread '{}' {panic}{backtrace}", thread.name().unwrap_or("<unnamed>")));
         // The process may abort next.
         flush();

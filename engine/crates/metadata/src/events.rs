@@ -12,7 +12,8 @@ use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 
-use crate::state::{Closing, Command, Outcome, PartitionInfo, Phase, SegmentAt, State};
+use crate::counts::{self, Counts, Tally};
+use crate::state::{Closing, Command, Incarnation, Outcome, PartitionInfo, Phase, SegmentAt, State};
 
 /// Maximum number of events. The oldest is dropped first.
 pub const EVENTS_MAX: usize = 1000;
@@ -106,17 +107,23 @@ pub type Subject = (String, Option<u32>);
 /// recorded only if that item is applied.
 type Expected = (usize, Change, Option<Subject>);
 
-/// The last [`EVENTS_MAX`] events.
+/// The last [`EVENTS_MAX`] events, and the counts of some since this process started.
 #[derive(Default)]
 pub struct Events {
     list: Mutex<VecDeque<Event>>,
     is_caught_up: AtomicBool,
+    tally: Mutex<Tally>,
 }
 
 impl Events {
     /// Returns the events, newest first.
     pub fn list(&self) -> Vec<Event> {
         self.list.lock().iter().rev().cloned().collect()
+    }
+
+    /// Returns the recoveries and the changes of leader that count for a process.
+    pub fn counts(&self, process: Incarnation) -> Counts {
+        self.tally.lock().of(process)
     }
 
     /// Adds a change that has just happened.
@@ -155,7 +162,10 @@ impl Events {
     /// Applies a command to `state` and records what it changed.
     pub fn apply(&self, state: &mut State, command: &Command) -> Outcome {
         let expected = expected(state, command);
+        let counted = counts::expected(state, command);
         let outcome = state.apply(command);
+        self.tally.lock().add(counted, &outcome);
+
         for (item, change, subject) in expected {
             let is_applied = match &outcome {
                 Outcome::Applied(items) => items.get(item) == Some(&true),
@@ -204,7 +214,7 @@ fn expected(state: &State, command: &Command) -> Vec<Expected> {
             let proposer = state.nodes.iter().find(|(_, node)| node.incarnation_id == *incarnation_id);
             let only_removes = to.len() < from.len() && to.iter().all(|replica| from.contains(replica));
             let node = proposer.map(|(node, _)| *node).filter(|_| !only_removes);
-            node.map(|node| of_partition(Change::Replicated { node }, uid.partition_id)).unwrap_or_default()
+            node.map_or_default(|node| of_partition(Change::Replicated { node }, uid.partition_id))
         }
         Command::BeginSeal { segments, .. } => {
             let fenced = |(item, at): (usize, &SegmentAt)| {

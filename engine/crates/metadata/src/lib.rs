@@ -2,10 +2,11 @@
 //!
 //! This crate owns the rules, and does no I/O. [`state`] is the deterministic state machine to which every node applies
 //! the same commands. [`placement`] chooses the leader and replicas of a new segment, [`balance`] plans moves between
-//! nodes, and [`events`] keeps a short history of what the commands did. `walrus-raft` replicates the commands, and
+//! nodes, and [`events`] and [`counts`] record what the commands did. `walrus-raft` replicates the commands, and
 //! gives the rest of the broker access to the state.
 
 pub mod balance;
+pub mod counts;
 pub mod events;
 pub mod placement;
 #[cfg(feature = "sim")]

@@ -23,11 +23,11 @@ pub struct Balance {
 pub struct Progress {
     /// Number of open segments that this node has rolled over on request.
     pub handovers: BTreeMap<HandoverCause, u64>,
-    /// This node, as the Raft leader, has moved segments for pressure since it last evened out the leaders.
-    pub has_rotated: bool,
     /// Number of balancing rounds that considered all nodes and found nothing to move. `walrus-cli cluster rebalance`
     /// waits until this number increases.
     pub balanced_checks: u64,
+    /// Number of partitions that the last of those rounds would have moved, had it ignored pressure and slow links.
+    pub held_back_partitions: u64,
     /// Size of the sealed segments that have moved to this node.
     pub moved_bytes: u64,
     /// The disks of all nodes, as of this node's last plan.

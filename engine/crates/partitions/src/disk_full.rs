@@ -2,12 +2,13 @@
 //!
 //! A failed write causes one rollover. The new segment accepts nothing until a probe write succeeds, so rejected
 //! appends never change the metadata. Meanwhile, the Raft leader reassigns the partitions if other nodes can store
-//! them.
+//! them. The coordinators' partitions go on until they have used up their part of the reserve.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use walrus_common::platform::exec;
+use walrus_common::types::PartitionId;
 use walrus_store::Segment;
 
 use crate::Log;
@@ -37,15 +38,17 @@ pub(crate) async fn try_again(log: &Arc<Log>) {
     let store = log.store.clone();
     // A panic has already been logged, and the next check retries.
     if exec::spawn_blocking(move || store.try_again()).await.unwrap_or(false) {
-        tracing::info!("the disk accepts writes again");
+        if log.store.health().write_error().is_none() {
+            tracing::info!("the disk accepts writes again");
+        }
         resume(log);
     }
 }
 
 /// Makes the partition reject appends if the disk is blocked. Call this in the same chain update that opens or closes a
 /// segment.
-pub fn reject_if_disk_blocked(log: &Log, chain: &mut Chain) {
-    let rejection = log.store.health().write_error();
+pub fn reject_if_disk_blocked(log: &Log, id: PartitionId, chain: &mut Chain) {
+    let rejection = log.store.health().write_error_of(id);
     chain.waits_for_disk = rejection.is_some();
     if let Some(error) = rejection {
         chain.writing = AppendState::Rejecting(error.into());
@@ -54,7 +57,7 @@ pub fn reject_if_disk_blocked(log: &Log, chain: &mut Chain) {
 
 fn resume(log: &Log) {
     for partition in log.partitions.all() {
-        if !partition.chain().waits_for_disk {
+        if !partition.chain().waits_for_disk || log.store.health().write_error_of(partition.id).is_some() {
             continue;
         }
         partition.change(|chain| {

@@ -4,8 +4,11 @@
 //! lacks data ([`crate::incomplete_segments`]), and each leader reports the followers that lag in its open
 //! segment. The ISR is informational: commits and recovery use quorums and never read it.
 //!
+//! Kafka has one list of replicas per partition, so a partition is described by its *weakest* segment: the one with the
+//! fewest healthy replicas. In a healthy partition, that is the open one.
+//!
 //! **Invariant:** the ISR of a partition is never larger than the number of healthy replicas of any of its segments,
-//! sealed or open. It lists only replicas of the open segment, and may omit a leader that lacks sealed segments.
+//! sealed or open. It omits the leader if the weakest segment has no healthy replica there.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -74,9 +77,14 @@ pub(crate) async fn ask(log: &Arc<Log>, node_id: NodeId, request: ReplicaRequest
     Some(tokio::time::timeout(timeout, call(log, node_id, request, &Bytes::new())).await.ok()?.ok()?.0)
 }
 
+/// Returns one segment for each of the partition's replica sets.
+fn replica_sets(partition: &PartitionInfo) -> impl Iterator<Item = &SegmentInfo> {
+    partition.segments.replica_sets().map(|(example, _)| example)
+}
+
 /// Returns the nodes whose reports determine the ISR of a partition. A node may occur several times.
 pub fn holders(partition: &PartitionInfo) -> impl Iterator<Item = NodeId> {
-    partition.segments.replica_sets().flat_map(|(example, _)| &example.replicas).map(|replica| replica.node_id)
+    replica_sets(partition).flat_map(SegmentInfo::nodes)
 }
 
 /// Returns the nodes whose reports determine whether this node lags: itself, and the leaders that it follows.
@@ -121,20 +129,36 @@ impl ReplicaStates {
         }
     }
 
-    /// Returns the smallest number of healthy replicas that one of the partition's sealed segments has.
-    fn weakest(&self, state: &State, partition: &PartitionInfo) -> Option<usize> {
-        let healthy = |info: &SegmentInfo| {
-            let complete = info.replicas.iter().filter(|replica| !info.incomplete.contains(&replica.node_id));
-            complete.filter(|replica| self.is_healthy(state, partition, replica)).count()
+    /// Returns the nodes that have a healthy replica of a segment.
+    fn healthy(&self, state: &State, partition: &PartitionInfo, info: &SegmentInfo) -> impl Iterator<Item = NodeId> {
+        let lacks_records = move |node_id| {
+            if info.is_sealed() {
+                info.incomplete.contains(&node_id)
+            } else {
+                self.lags_in_open_segment(partition, node_id)
+            }
         };
-        let sealed = partition.segments.replica_sets().map(|(example, _)| example).filter(|info| info.is_sealed());
-        sealed.map(healthy).min()
+        let healthy = info.replicas.iter().filter(move |replica| self.is_healthy(state, partition, replica));
+        healthy.map(|replica| replica.node_id).filter(move |node_id| !lacks_records(*node_id))
     }
 
-    /// Returns a node's report, unless it comes from another process than the registered one.
+    /// Returns a segment with the fewest healthy replicas. Only the fields that define its replica set are current.
+    fn weakest<'a>(&self, state: &State, partition: &'a PartitionInfo) -> &'a SegmentInfo {
+        // Among equals, one that a reassignment has yet to move comes first, as in Kafka. Then comes the open one, on
+        // which the writes depend, and then the oldest, so that rollovers do not change the choice.
+        let rank = |info: &&SegmentInfo| {
+            let is_in_place = !info.nodes().any(|node_id| partition.is_reassigned_from(node_id));
+            (self.healthy(state, partition, info).count(), is_in_place, info.is_sealed(), info.number)
+        };
+        replica_sets(partition).min_by_key(rank).expect("a chain is never empty")
+    }
+
+    /// Returns a node's report, unless it comes from another process than the registered one, or from one that is
+    /// about to exit.
     fn current_report(&self, state: &State, node_id: NodeId) -> Option<&ReplicaLagReport> {
         let report = self.nodes.get(&node_id)?;
-        (report.incarnation_id == state.nodes.get(&node_id)?.incarnation_id).then_some(report)
+        let is_registered = report.incarnation_id == state.nodes.get(&node_id)?.incarnation_id;
+        (is_registered && !report.is_stopping).then_some(report)
     }
 
     /// Returns whether the replica's disk exists and its current process reports no missing data in the partition.
@@ -154,10 +178,43 @@ impl ReplicaStates {
 
     /// Returns the node ids of a partition's in-sync replicas.
     pub fn in_sync(&self, state: &State, partition: &PartitionInfo) -> Vec<NodeId> {
-        let healthy = partition.last().replicas.iter().filter(|replica| self.is_healthy(state, partition, replica));
-        let current =
-            healthy.map(|replica| replica.node_id).filter(|node_id| !self.lags_in_open_segment(partition, *node_id));
-        current.take(self.weakest(state, partition).unwrap_or(usize::MAX)).collect()
+        self.healthy(state, partition, self.weakest(state, partition)).collect()
+    }
+
+    /// Returns the nodes that Kafka's clients see as a partition's replicas. Operators' tools decide from them and from
+    /// the ISR whether a node may stop. They are, in this order:
+    ///
+    /// 1. during a reassignment, the nodes that it lists and those that it has yet to empty;
+    /// 2. the replicas of the weakest segment;
+    /// 3. every other holder that is not healthy;
+    /// 4. the healthy replicas of any other degraded segment that cannot spare one. These look out of sync, but
+    ///    otherwise nothing would keep an operator from stopping them.
+    pub fn replicas(&self, state: &State, partition: &PartitionInfo) -> Vec<NodeId> {
+        let mut replicas = Vec::new();
+        let mut add = |node_id| {
+            if !replicas.contains(&node_id) {
+                replicas.push(node_id);
+            }
+        };
+
+        if let Some(reassignment) = &partition.reassignment {
+            let listed = &reassignment.replicas;
+            listed.iter().copied().chain(partition.holders_outside(listed)).for_each(&mut add);
+        }
+        self.weakest(state, partition).nodes().for_each(&mut add);
+
+        let target = state.target_replicas(&state.topic_of(partition).config);
+        for info in replica_sets(partition) {
+            let healthy = self.healthy(state, partition, info).count();
+            let needed = if info.is_sealed() { 1 } else { info.write_quorum as usize };
+            if healthy < target.max(info.replicas.len()) && healthy <= needed {
+                info.nodes().for_each(&mut add);
+            } else {
+                let unhealthy = info.replicas.iter().filter(|replica| !self.is_healthy(state, partition, replica));
+                unhealthy.map(|replica| replica.node_id).for_each(&mut add);
+            }
+        }
+        replicas
     }
 
     /// Returns how well a partition is served.
@@ -240,7 +297,7 @@ fn select<'a, T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::incomplete_segments::tests::{INCARNATION_ID, cluster};
+    use crate::incomplete_segments::tests::{INCARNATION_ID, cluster, replica};
 
     /// Returns the ISR of `t` after `change` has edited the reports of a healthy cluster.
     fn in_sync(state: &State, change: impl FnOnce(&mut SmallMap<NodeId, ReplicaReport>)) -> Vec<u64> {
@@ -297,9 +354,61 @@ mod tests {
         assert_eq!(lagging_and_under_replicated(1, 4), (0, 0));
     }
 
+    /// Returns a cluster of nine nodes whose topic `t` has these sealed segments, and its open one on nodes 7, 8 and 9.
+    fn moved(sealed: &[[u64; 3]]) -> State {
+        let mut state = cluster(9, &sealed[0], &[7, 8, 9]);
+        let chain = &state.named("t").segments;
+        let sealed = sealed.iter().map(|nodes| SegmentInfo { replicas: nodes.map(replica).into(), ..chain[0].clone() });
+        let all = sealed.chain([chain[1].clone()]).zip(1..).map(|(info, number)| SegmentInfo { number, ..info });
+        let segments = all.collect::<Vec<_>>().into();
+        state.named_mut("t").segments = segments;
+        state
+    }
+
+    /// Returns the replicas and the ISR of `t` while these nodes are down.
+    fn described(state: &State, down: &[u64]) -> (Vec<u64>, Vec<u64>) {
+        let report = ReplicaReport { incarnation_id: INCARNATION_ID, ..ReplicaReport::default() };
+        let up = state.nodes.keys().filter(|node_id| !down.contains(&node_id.0));
+        let states = ReplicaStates::new(&up.map(|node_id| (*node_id, report.clone())).collect());
+        let ids = |nodes: Vec<NodeId>| nodes.iter().map(|node_id| node_id.0).collect();
+        (ids(states.replicas(state, state.named("t"))), ids(states.in_sync(state, state.named("t"))))
+    }
+
     #[test]
-    fn an_under_replicated_sealed_segment_on_other_nodes_shrinks_the_isr() {
-        assert_eq!(in_sync(&cluster(5, &[4, 5], &[1, 2, 3]), |_| {}), [1, 2]);
-        assert_eq!(in_sync(&cluster(5, &[3, 4, 5], &[1, 2, 3]), |reports| drop(reports.remove(&NodeId(5)))), [1, 2]);
+    fn a_partition_is_described_by_its_weakest_segment() {
+        let state = moved(&[[1, 2, 3], [1, 4, 5], [4, 5, 7]]);
+        assert_eq!(described(&state, &[]), (vec![7, 8, 9], vec![7, 8, 9]));
+        assert_eq!(described(&state, &[1]), (vec![1, 2, 3], vec![2, 3]));
+        assert_eq!(described(&state, &[7]), (vec![7, 8, 9], vec![8, 9]));
+        assert_eq!(described(&state, &[2, 4]), (vec![1, 2, 3, 4], vec![1, 3]));
+        assert_eq!(described(&state, &[1, 4]), (vec![1, 4, 5], vec![5]));
+        assert_eq!(described(&cluster(5, &[4, 5], &[1, 2, 3]), &[]), (vec![4, 5], vec![4, 5]));
+    }
+
+    #[test]
+    fn a_node_that_is_stopping_is_not_in_sync() {
+        let state = cluster(3, &[1, 2, 3], &[1, 2, 3]);
+        assert_eq!(in_sync(&state, |reports| reports.get_mut(&NodeId(2)).expect("exists").is_stopping = true), [1, 3]);
+    }
+
+    #[test]
+    fn the_usual_check_never_lets_the_last_copy_or_the_write_quorum_go() {
+        for state in [moved(&[[1, 2, 3], [4, 5, 6]]), moved(&[[1, 2, 3], [3, 4, 5], [5, 6, 7], [1, 4, 8]])] {
+            let is_served = |down: &[u64]| {
+                state.named("t").segments.iter().all(|info| {
+                    let up = info.nodes().filter(|node_id| !down.contains(&node_id.0)).count();
+                    up >= if info.is_sealed() { 1 } else { 2 }
+                })
+            };
+            let all_sets =
+                (0..1 << 9).map(|bits| (1..=9).filter(|id| (bits >> (id - 1)) & 1 == 1).collect::<Vec<u64>>());
+            for down in all_sets.filter(|down| is_served(down)) {
+                let (replicas, in_sync) = described(&state, &down);
+                assert!(down.iter().all(|id| replicas.contains(id) && !in_sync.contains(id)), "{down:?}");
+                for id in (1..=9).filter(|id| !replicas.contains(id) || in_sync.len() > 2) {
+                    assert!(is_served(&[&down[..], &[id]].concat()), "node {id} may stop after {down:?}");
+                }
+            }
+        }
     }
 }

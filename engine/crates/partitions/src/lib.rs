@@ -49,6 +49,7 @@ pub mod watchdog;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use walrus_bucket::Bucket;
@@ -60,6 +61,7 @@ use walrus_context::Context;
 use walrus_context::error::BrokerError;
 use walrus_context::memory::decompression::Decoders;
 use walrus_metadata::state::{Phase, Replica, State};
+use walrus_peer::load::LoadMeter;
 use walrus_security::Stream;
 use walrus_store::Store;
 
@@ -78,8 +80,12 @@ use self::replication::follower;
 use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
+use self::replication::progress::{DiskProgress, LinkTest};
 use self::throttle::Throttle;
 use self::transaction_hooks::Transactions;
+
+/// How often a request in flight checks whether its node has become unreachable.
+const UNREACHABLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// This node's part of the replicated log. Only the modules of the log see its fields.
 pub struct Log {
@@ -97,6 +103,8 @@ pub struct Log {
     led: Arc<LedSegments>,
     /// Tracks the nodes that do not respond to requests.
     liveness: Liveness,
+    disk_progress: DiskProgress,
+    link_test: LinkTest,
     reads: ReadBudget,
     /// `None` without `--remote-storage`.
     remote_storage: Option<RemoteStorage>,
@@ -134,7 +142,9 @@ impl Log {
             partitions,
             led: Arc::default(),
             liveness: Liveness::default(),
-            reads: ReadBudget::new(config.budgets.limit),
+            disk_progress: DiskProgress::default(),
+            link_test: LinkTest::default(),
+            reads: ReadBudget::new(config),
             remote_storage: bucket.map(|bucket| RemoteStorage::new(bucket.folder(&metadata.member().cluster_id))),
             fetched_bytes: FetchedBytes::default(),
             follower_standing: FollowerStanding::default(),
@@ -285,6 +295,22 @@ impl Log {
         self.liveness.failed_recently(node_id) || self.context.metadata.unreachable_nodes().contains(&node_id)
     }
 
+    /// Awaits `request` to another node, but returns `None` once the cluster counts that node as unreachable.
+    ///
+    /// Unlike a short timeout, this waits for a node that is slow but keeps its lease.
+    pub async fn unless_unreachable<T>(&self, node_id: NodeId, request: impl Future<Output = T>) -> Option<T> {
+        let unreachable = async {
+            while !self.context.metadata.unreachable_nodes().contains(&node_id) {
+                tokio::time::sleep(UNREACHABLE_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = unreachable => None,
+            response = request => Some(response),
+        }
+    }
+
     /// Returns this node and its data directory, as replica sets name them.
     pub fn local_replica(&self) -> &Replica {
         &self.replicas.me
@@ -297,13 +323,14 @@ impl Log {
     }
 
     /// Stores what a leader replicates over `stream`, until it closes. `number` orders the connections of one leader.
-    pub async fn follow(&self, stream: Stream, number: u64) -> io::Result<()> {
+    pub async fn follow(&self, leader: NodeId, stream: Stream, number: u64) -> io::Result<()> {
         // Wait until this process has caught up with the metadata once. The node drops the fence entry of a segment
         // when it deletes its replica, and from then on only the metadata shows that the segment has ended. The
         // metadata loaded at start-up may be older than that, and would let a deposed leader open the segment here
         // again.
         self.context.metadata.was_ready().await;
-        follower::serve(&self.replicas, &self.context.metadata, stream, number).await
+        let meter = LoadMeter::new(self.context.peers.clone(), leader);
+        follower::serve(&self.replicas, &self.context.metadata, stream, number, meter).await
     }
 
     /// Waits until the partitions reflect all metadata that this node has applied so far.

@@ -2,7 +2,7 @@
 //!
 //! The leader stops accepting appends, waits for the records in flight to commit, and proposes to seal the segment at
 //! that length. From then on it neither appends nor moves cursors in that segment, even if the proposal times out: it
-//! repeats the same proposal until the metadata shows the outcome. If the records do not commit in time, it requests a
+//! repeats the same proposal until the metadata shows the outcome. If the records make no progress, it requests a
 //! recovery instead. The `walrus_lifecycle::reconciler` of the next leader opens the new segment.
 //!
 //! Writers wait until that proposal is committed. To spare them a long wait, a large segment may stay open past its
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use walrus_common::causes::RecoveryCause;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::types::NodeId;
 use walrus_context::error::{BrokerError, ErrorKind};
@@ -25,8 +26,8 @@ use crate::Log;
 use crate::partition::transactions::try_last_stable_offset;
 use crate::partition::{AppendState, Chain, Partition};
 
-/// The leader requests a recovery if none of the records in flight commits for this long.
-pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the records in flight get at least. After that, the leader requests a recovery once they are stuck.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before a proposal is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of segments per command.
@@ -48,18 +49,24 @@ pub(crate) fn start_when_fast(log: &Arc<Log>, partition: &Arc<Partition>, segmen
     });
 }
 
-/// Waits until a metadata write is fast, for at most `PROBES_MAX` attempts. The probe is a `SealAndOpen` without any
-/// segments. It changes nothing, but takes the same path through Raft as the real command, so it is slowed by the same
-/// disk, on whichever node that is.
+/// Waits until a metadata write is fast, for at most `PROBES_MAX` attempts.
 async fn wait_for_fast_metadata(log: &Log, segment: &Segment) {
     for _ in 0..PROBES_MAX {
         let began = Instant::now();
-        let probe = log.context.metadata.propose(Command::SealAndOpen { closings: Vec::new(), at_ms: now_ms() }).await;
-        log.wait_reconciled().await;
-        if probe.is_ok() && began.elapsed() < SLOW_PROPOSAL || !segment.is_open() {
+        if probe_metadata(log).await && began.elapsed() < SLOW_PROPOSAL || !segment.is_open() {
             return;
         }
     }
+}
+
+/// Takes as long as a rollover would make the writers wait for Raft. Returns false if the write has failed.
+///
+/// The probe is a `SealAndOpen` without any segments. It changes nothing, but takes the same path through Raft as the
+/// real command, so it is slowed by the same disk, on whichever node that is.
+pub async fn probe_metadata(log: &Log) -> bool {
+    let probe = log.context.metadata.propose(Command::SealAndOpen { closings: Vec::new(), at_ms: now_ms() }).await;
+    log.wait_reconciled().await;
+    probe.is_ok()
 }
 
 /// Starts the rollover of `segment`, unless it has already started. `failure` is the error that made the segment
@@ -87,7 +94,8 @@ pub fn start(log: &Arc<Log>, partition: &Arc<Partition>, segment: &Segment, fail
         }
         match close(&log, &partition, &segment).await {
             Ok(closing) => propose(&log, vec![(Arc::clone(&partition), closing)]).await,
-            Err(at) => begin_seal(&log, vec![at]).await,
+            Err(at) if segment.failure().is_some() => begin_seal(&log, vec![at], RecoveryCause::FailedWrite).await,
+            Err(at) => begin_seal(&log, vec![at], RecoveryCause::StalledCommit).await,
         }
     });
 }
@@ -152,7 +160,7 @@ pub async fn hand_over_as(log: &Arc<Log>, partitions: Vec<(Arc<Partition>, Place
             }
         }
         propose_in_batches(log, drained).await;
-        begin_seal(log, stuck).await;
+        begin_seal(log, stuck, RecoveryCause::StalledCommit).await;
     }
 }
 
@@ -168,6 +176,7 @@ pub(crate) fn abandon_all(log: &Arc<Log>) {
             && stop_assigning(log, &partition, &segment, None)
         {
             segment.close();
+            partition.change(|chain| chain.is_draining = false);
             abandoned.push(leading.at);
         }
     }
@@ -175,7 +184,7 @@ pub(crate) fn abandon_all(log: &Arc<Log>) {
     // One request cannot wait for another, because this node applies no metadata while its disk is stalled.
     for some in abandoned.chunks(LIST_MAX).map(<[_]>::to_vec) {
         let log = Arc::clone(log);
-        tokio::spawn(async move { begin_seal(&log, some).await });
+        tokio::spawn(async move { begin_seal(&log, some, RecoveryCause::StalledNode).await });
     }
 }
 
@@ -199,9 +208,10 @@ fn stop_assigning(log: &Log, partition: &Partition, segment: &Segment, failure: 
             chain.writing = AppendState::RollingOver;
             chain.waits_for_disk = false;
             chain.rollover_since.get_or_insert_with(Instant::now);
+            chain.is_draining = segment.has_other_replicas();
             // Disk space may never become available, so reject appends instead of making them wait.
             if failure.is_some_and(StoreError::is_shortage) {
-                disk_full::reject_if_disk_blocked(log, chain);
+                disk_full::reject_if_disk_blocked(log, partition.id, chain);
             }
         }
         mine
@@ -221,15 +231,14 @@ pub fn record_end(log: &Log, chain: &mut Chain) {
 async fn close(log: &Arc<Log>, partition: &Partition, segment: &Segment) -> Result<Closing, SegmentAt> {
     let led = log.led.get(segment.spec().uid);
     // Hand over leadership after a stall, because the same disk would probably stall the next segment too.
-    let is_stuck = led
-        .as_ref()
-        .is_some_and(|(_, leading)| leading.waiting(segment) >= Some(log.context.scaled(watchdog::STUCK_AFTER)));
-
+    let is_stuck = watchdog::is_stuck(log, segment);
     let is_stranded = !segment.has_other_replicas() && watchdog::cannot_lead(log);
 
     segment.close();
     let at = SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch };
-    let count = drain(log, segment).await.ok_or(at)?;
+    let drained = drain(log, segment).await;
+    partition.change(|chain| chain.is_draining &= chain.last().number != at.uid.number);
+    let count = drained.ok_or(at)?;
     if segment.ends_deferred() && !crate::deferred_fsync::before_seal(log, at.uid, count).await {
         return Err(at);
     }
@@ -272,14 +281,19 @@ async fn drain(log: &Log, segment: &Segment) -> Option<u64> {
         let _ = segment.wait_local_end(assigned).await;
         return Some(segment.local_end());
     }
-    // Followers that are throttled are slow but not stuck. A recovery would only add its fsyncs to their disks' work.
+
+    // A recovery would only send the same records over the same links, and add its fsyncs to the disks' work.
+    let mut check_after = log.context.scaled(DRAIN_TIMEOUT);
     let drained = loop {
-        let committed = segment.committed();
-        let drained = tokio::time::timeout(log.context.scaled(DRAIN_TIMEOUT), segment.wait_committed(assigned)).await;
-        if drained.is_ok() || segment.committed() == committed {
+        let drained = tokio::time::timeout(check_after, segment.wait_committed(assigned)).await;
+        // A failed segment takes back its unwritten records. They are then never committed, but do not look stuck either.
+        let is_hopeless = segment.failure().is_some() || log.led.get(segment.spec().uid).is_none();
+        if drained.is_ok() || is_hopeless || watchdog::is_stuck(log, segment) {
             break drained;
         }
+        check_after = watchdog::INTERVAL;
     };
+
     if let Some((_, leading)) = log.led.get(segment.spec().uid) {
         leading.hurry();
     }
@@ -349,7 +363,8 @@ fn is_transient(error: &MetadataError) -> bool {
 
 /// Requests recovery of the segments, and retries until the metadata shows that it has started. The Raft leader chooses
 /// the recoverer.
-pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
+pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>, cause: RecoveryCause) {
+    let cause = cause.at_level(log.context.metadata.level());
     let stopped = log.context.shutdown.stopped();
     tokio::pin!(stopped);
     loop {
@@ -359,7 +374,8 @@ pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>) {
         if some.is_empty() {
             return;
         }
-        let proposal = log.context.metadata.propose(Command::BeginSeal { segments: some, recoverers: Vec::new() });
+        let proposal =
+            log.context.metadata.propose(Command::BeginSeal { segments: some, recoverers: Vec::new(), cause });
         let outcome = tokio::select! {
             outcome = proposal => outcome,
             () = &mut stopped => return,

@@ -26,8 +26,8 @@ use tokio::time::Instant;
 pub const FACTOR_MAX: u32 = 16;
 /// The largest factor that a reported delay causes. With the default lease, it covers fsyncs of 16 s.
 const COVERING_FACTOR_MAX: u32 = 64;
-/// The delay that the built-in timeouts allow for at a factor of 1. The tightest of them, the drain before a rollover,
-/// gives two fsyncs half a second.
+/// The delay that the built-in timeouts allow for at a factor of 1. The tightest of them, that for a stuck segment,
+/// gives four fsyncs a second.
 const COVERED_DELAY: Duration = Duration::from_millis(250);
 /// Time without symptoms after which the factor halves.
 const CALM: Duration = Duration::from_secs(10);

@@ -153,12 +153,13 @@ async fn run_connection(
         };
         let Some(call) = call.filter(|_| is_current()) else { break };
 
-        if pending.is_empty() {
+        let sent = send_steadily(&mut write, &frame(id, &call.body), backoff.scale(IDLE_TIMEOUT)).await;
+        // The replies to earlier requests were not read while a large one was sent, and its own cannot have come yet.
+        if pending.is_empty() || call.body.len() > BUFFER_BYTES {
             last_received = Instant::now();
         }
-        let sent = tokio::time::timeout(backoff.scale(IDLE_TIMEOUT), send(&mut write, &frame(id, &call.body))).await;
         pending.insert(id, call.reply);
-        if !matches!(sent, Ok(Ok(()))) {
+        if sent.is_err() {
             break;
         }
     }
@@ -218,6 +219,14 @@ async fn read_frame(read: &mut (impl AsyncRead + Unpin), bytes_max: usize) -> io
 async fn send(write: &mut WriteHalf, frame: &[u8]) -> io::Result<()> {
     write.write_all(frame).await?;
     write.flush().await
+}
+
+/// Like [`send`], but fails once the connection takes nothing for `idle_timeout`.
+async fn send_steadily(write: &mut WriteHalf, frame: &[u8], idle_timeout: Duration) -> io::Result<()> {
+    for piece in frame.chunks(BUFFER_BYTES) {
+        tokio::time::timeout(idle_timeout, send(write, piece)).await??;
+    }
+    Ok(())
 }
 
 /// A request from another node.

@@ -15,17 +15,33 @@ use walrus_security::Stream;
 
 /// Maximum size of an incoming frame.
 pub const FRAME_BYTES_MAX: usize = 256 << 20;
-/// The time in which a frame that has begun must arrive completely.
-pub const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time in which a frame that has begun must end, or grow by [`STRIDE_BYTES`].
+pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+const STRIDE_BYTES: usize = 1 << 20;
+/// An empty frame that a server may send before its response, to show that it is still working on the request.
+pub const WORKING_FRAME: [u8; PREFIX_BYTES + 1] = [1, 0, 0, 0, WORKING];
+pub(crate) const WORKING: u8 = u8::MAX;
 /// A frame's whole length is reserved once it is at most this multiple of the bytes that have arrived.
 const RESERVE_FACTOR: usize = 16;
 /// Buffer space for a frame whose length is not known or not believed yet.
-const FIRST_READ_BYTES: usize = 64 << 10;
+pub(crate) const FIRST_READ_BYTES: usize = 64 << 10;
 
 /// The error for a frame that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message from another node")]
 pub struct BadMessage;
+
+/// Times a frame that has begun to arrive, so that a peer cannot hold its buffer by sending a byte now and then.
+#[derive(Debug, Default)]
+pub struct FrameTimer(Option<(Instant, usize)>);
+
+impl FrameTimer {
+    /// Returns the time by which more of the frame must have arrived. `bytes` is its size so far.
+    pub fn deadline(&mut self, bytes: usize) -> Instant {
+        self.0.take_if(|(_, earlier_bytes)| bytes >= *earlier_bytes + STRIDE_BYTES);
+        self.0.get_or_insert_with(|| (Instant::now(), bytes)).0 + FRAME_TIMEOUT
+    }
+}
 
 /// Splits the next frame off `input`, and returns its kind and body. Returns `None` if the frame is incomplete.
 #[inline]
@@ -47,10 +63,10 @@ pub fn next_frame(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>, BadMessag
     Ok(Some((kind, body)))
 }
 
-/// Reads the next frame and returns its kind and body, or `None` at the end of the stream. Fails if a frame is not
-/// complete within [`FRAME_TIMEOUT`]. Cancel safe.
+/// Reads the next frame and returns its kind and body, or `None` at the end of the stream. Fails if a frame misses
+/// the deadline of a [`FrameTimer`]. Cancel safe.
 pub async fn read_frame(stream: &mut Stream, input: &mut BytesMut) -> io::Result<Option<(u8, Bytes)>> {
-    let mut deadline = None;
+    let mut timer = FrameTimer::default();
     loop {
         if let Some(frame) = next_frame(input).map_err(io::Error::other)? {
             return Ok(Some(frame));
@@ -61,8 +77,7 @@ pub async fn read_frame(stream: &mut Stream, input: &mut BytesMut) -> io::Result
         let bytes = if input.is_empty() {
             stream.read_buf(input).await?
         } else {
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + FRAME_TIMEOUT);
-            timeout_at(deadline, stream.read_buf(input)).await??
+            timeout_at(timer.deadline(input.len()), stream.read_buf(input)).await??
         };
         if bytes == 0 {
             return Ok(None);
@@ -73,6 +88,15 @@ pub async fn read_frame(stream: &mut Stream, input: &mut BytesMut) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frame_has_time_while_it_grows() {
+        let mut timer = FrameTimer::default();
+        let first = timer.deadline(10);
+        tokio::time::advance(FRAME_TIMEOUT / 2).await;
+        assert_eq!(timer.deadline(STRIDE_BYTES), first);
+        assert_eq!(timer.deadline(STRIDE_BYTES + 10), first + FRAME_TIMEOUT / 2);
+    }
 
     #[test]
     fn an_announced_length_is_not_allocated() {

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 mod acceptor;
 pub mod backoff;
@@ -21,6 +22,8 @@ mod connection_limits;
 pub mod control;
 pub mod frame;
 pub mod handshake;
+pub mod load;
+pub mod pipeline;
 mod problems;
 pub mod rpc;
 mod served;
@@ -151,6 +154,10 @@ pub struct Peers {
     problems: Arc<Problems>,
     /// See [`Peers::suspect`].
     suspects: Arc<Mutex<BTreeSet<NodeId>>>,
+    /// See [`Peers::record_lost_connection`].
+    lost_connections: Arc<Mutex<HashMap<NodeId, u64>>>,
+    /// When each link was last [busy](load).
+    busy_at: Arc<Mutex<HashMap<NodeId, Instant>>>,
     transport: Arc<Transport>,
 }
 
@@ -165,6 +172,8 @@ impl Peers {
             backoff: Arc::new(backoff),
             problems: Arc::default(),
             suspects: Arc::default(),
+            lost_connections: Arc::default(),
+            busy_at: Arc::default(),
             superseded_by: watch::Sender::new(None),
         }
     }
@@ -176,7 +185,7 @@ impl Peers {
 
     /// Returns the ids of the clusters that this node's cluster has replaced.
     pub fn former_clusters(&self) -> &[u128] {
-        self.local.former_clusters.get().map(Vec::as_slice).unwrap_or_default()
+        self.local.former_clusters.get().map_or_default(Vec::as_slice)
     }
 
     /// Waits until a node reports that a new cluster has replaced this node's cluster, and returns its address.
@@ -195,6 +204,18 @@ impl Peers {
     /// is cheap.
     pub fn suspect(&self, node_id: NodeId) {
         self.suspects.lock().insert(node_id);
+    }
+
+    /// Records that a connection to a node has failed or timed out, which ends all that are idle in a pool. A firewall
+    /// that has forgotten one has forgotten them all, and each would otherwise cost a request its whole timeout.
+    pub fn record_lost_connection(&self, node_id: NodeId) {
+        *self.lost_connections.lock().entry(node_id).or_default() += 1;
+        self.suspect(node_id);
+    }
+
+    /// Returns how many connections to a node have been lost.
+    pub(crate) fn lost_connections(&self, node_id: NodeId) -> u64 {
+        self.lost_connections.lock().get(&node_id).copied().unwrap_or(0)
     }
 
     /// Returns the nodes that have been suspected since the last call.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::timeout;
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::NodeId;
 use walrus_security::Stream;
@@ -41,10 +42,12 @@ pub enum Purpose {
     Transactions = b'T',
     /// Requests on behalf of share groups.
     ShareGroups = b'Q',
+    /// Fetches and offset lookups of Kafka clients that have an old route.
+    Reads = b'K',
 }
 
 impl Purpose {
-    const ALL: [Purpose; 7] = [
+    const ALL: [Purpose; 8] = [
         Purpose::Replicate,
         Purpose::Forward,
         Purpose::Call,
@@ -52,6 +55,7 @@ impl Purpose {
         Purpose::Markers,
         Purpose::Transactions,
         Purpose::ShareGroups,
+        Purpose::Reads,
     ];
 
     /// Parses the first byte of a connection.
@@ -66,7 +70,7 @@ impl Purpose {
             Purpose::Status => 2,
             Purpose::Call | Purpose::Transactions => 4,
             Purpose::Markers | Purpose::ShareGroups => 16,
-            Purpose::Forward => 64,
+            Purpose::Forward | Purpose::Reads => 64,
         }
     }
 }
@@ -76,13 +80,13 @@ pub trait Service: Serialize + DeserializeOwned {
     const PURPOSE: Purpose;
     type Response: Serialize + DeserializeOwned;
 
-    /// Returns how long the caller waits for the response, before the [backoff](crate::backoff) extends it.
+    /// Returns how long the caller waits while no bytes move, before the [backoff](crate::backoff) extends it.
     fn timeout(&self) -> Duration;
 }
 
 /// Calls the services of other nodes.
 pub struct Services {
-    peers: Peers,
+    pub(crate) peers: Peers,
     pools: [RpcPool; Purpose::ALL.len()],
 }
 
@@ -94,14 +98,12 @@ impl Services {
     /// Sends a request once, and waits for the response. After an error, the request may have taken effect.
     pub async fn call<S: Service>(&self, node_id: NodeId, request: &S) -> io::Result<S::Response> {
         let pool = self.pool(S::PURPOSE);
-        let called = async {
-            let connection = match pool.take_current(node_id) {
-                Some(connection) => connection,
-                None => pool.connect(node_id).await?,
-            };
-            self.call_on::<S>(connection, &encode(request, &[])).await
+        let idle_timeout = self.peers.backoff().scale(request.timeout());
+        let connection = match pool.take_current(node_id) {
+            Some(connection) => connection,
+            None => timeout(idle_timeout, pool.connect(node_id)).await??,
         };
-        Ok(tokio::time::timeout(self.peers.backoff().scale(request.timeout()), called).await??.0)
+        Ok(self.call_on::<S>(connection, &encode(request, &[]), idle_timeout).await?.0)
     }
 
     /// Like [`Services::call`], with attachments, for a request that may be executed twice. A pooled connection may be
@@ -114,32 +116,33 @@ impl Services {
         connected: impl FnOnce(),
     ) -> io::Result<(S::Response, Bytes)> {
         let pool = self.pool(S::PURPOSE);
-        let called = async {
-            let frame = encode(request, attachment);
-            if let Some(connection) = pool.take_current(node_id)
-                && let Ok(response) = self.call_on::<S>(connection, &frame).await
-            {
-                return Ok(response);
+        let idle_timeout = self.peers.backoff().scale(request.timeout());
+        let frame = encode(request, attachment);
+        if let Some(connection) = pool.take_current(node_id) {
+            match self.call_on::<S>(connection, &frame, idle_timeout).await {
+                Err(error) if error.kind() != io::ErrorKind::TimedOut => {}
+                outcome => return outcome,
             }
-            let connection = pool.connect(node_id).await?;
-            connected();
-            self.call_on::<S>(connection, &frame).await
-        };
-        tokio::time::timeout(self.peers.backoff().scale(request.timeout()), called).await?
+        }
+
+        let connection = timeout(idle_timeout, pool.connect(node_id)).await??;
+        connected();
+        self.call_on::<S>(connection, &frame, idle_timeout).await
     }
 
     async fn call_on<S: Service>(
         &self,
         mut connection: DataConnection,
         frame: &[u8],
+        idle_timeout: Duration,
     ) -> io::Result<(S::Response, Bytes)> {
         let pool = self.pool(S::PURPOSE);
-        let response = decode(pool.exchange(&mut connection, frame).await?).map_err(io::Error::other)?;
+        let response = decode(pool.exchange(&mut connection, frame, idle_timeout).await?).map_err(io::Error::other)?;
         pool.keep(connection);
         Ok(response)
     }
 
-    fn pool(&self, purpose: Purpose) -> &RpcPool {
+    pub(crate) fn pool(&self, purpose: Purpose) -> &RpcPool {
         self.pools.iter().find(|pool| pool.purpose == purpose).expect("each purpose has a pool")
     }
 }
@@ -160,7 +163,7 @@ where
     Ok(())
 }
 
-fn encode(message: &impl Serialize, attachment: &[u8]) -> Vec<u8> {
+pub(crate) fn encode(message: &impl Serialize, attachment: &[u8]) -> Vec<u8> {
     // Serializing plain data with string keys cannot fail.
     let json = serde_json::to_vec(message).unwrap_or_default();
     let mut frame = Vec::with_capacity(PREFIX_BYTES + 5 + json.len() + attachment.len());

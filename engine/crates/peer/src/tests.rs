@@ -148,3 +148,43 @@ async fn is_pending(future: &mut (impl Future<Output = ()> + Unpin)) -> bool {
     std::future::poll_fn(|context| std::task::Poll::Ready(std::pin::Pin::new(&mut *future).poll(context).is_pending()))
         .await
 }
+
+#[tokio::test]
+async fn one_timeout_ends_the_idle_connections_of_all_pools() {
+    let (listener, address) = bind().await;
+    let (acceptor, _, _unanswered, _) = Acceptor::new(peers(NodeId(1), &address, ""), Vec::new());
+    tokio::spawn(acceptor.run(listener));
+    let caller = peers(NodeId(2), "", &address);
+    let purposes = [service::Purpose::Forward, service::Purpose::Status];
+    let pools = purposes.map(|purpose| rpc::RpcPool::new(caller.clone(), purpose));
+    for pool in pools.iter().chain(&pools) {
+        pool.keep(pool.connect(NodeId(1)).await.expect("connects"));
+    }
+
+    let mut connection = pools[0].take(NodeId(1)).expect("is idle");
+    pools[0].exchange(&mut connection, b"request", Duration::from_millis(100)).await.expect_err("nothing answers");
+    assert!(pools.iter().all(|pool| pool.take(NodeId(1)).is_none()));
+
+    pools[1].keep(pools[1].connect(NodeId(1)).await.expect("connects"));
+    assert!(pools[1].take(NodeId(1)).is_some(), "a later connection is kept");
+}
+
+#[tokio::test]
+async fn an_exchange_lasts_as_long_as_bytes_move() {
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+    let (listener, address) = bind().await;
+    let (acceptor, _, mut accepted, _) = Acceptor::new(peers(NodeId(1), &address, ""), Vec::new());
+    tokio::spawn(acceptor.run(listener));
+    let pool = rpc::RpcPool::new(peers(NodeId(2), "", &address), service::Purpose::Call);
+    let mut connection = pool.connect(NodeId(1)).await.expect("connects");
+    let mut server = accepted.accept().await.expect("is accepted").stream;
+
+    let trickle = async {
+        for byte in [&frame::WORKING_FRAME[..], &[6, 0, 0, 0, 7], b"reply"].concat() {
+            tokio::time::sleep(IDLE_TIMEOUT / 10).await;
+            server.send(&[byte]).await.expect("is sent");
+        }
+    };
+    let (response, ()) = tokio::join!(pool.exchange(&mut connection, b"request", IDLE_TIMEOUT), trickle);
+    assert_eq!(response.expect("takes longer than the timeout, but moves"), (7, "reply".into()));
+}

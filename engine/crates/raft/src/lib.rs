@@ -296,17 +296,31 @@ impl Metadata {
         self.raft_node.view.level.refused().await.into()
     }
 
-    /// Completes with the cause when Raft has stopped permanently. openraft stops when its log fails.
+    /// Completes with the cause when Raft has stopped permanently, or its log has failed.
     pub async fn raft_stopped(&self) -> MetadataError {
         let mut metrics = self.raft_node.raft.metrics();
-        loop {
-            if let Err(fatal) = &metrics.borrow_and_update().running_state {
-                return MetadataError::Raft(fatal.to_string().into());
+        let stopped = async {
+            loop {
+                if let Err(fatal) = &metrics.borrow_and_update().running_state {
+                    return fatal.to_string();
+                }
+                if metrics.changed().await.is_err() {
+                    return "its task ended without reporting an error".to_owned();
+                }
             }
-            if metrics.changed().await.is_err() {
-                return MetadataError::Raft("its task ended without reporting an error".into());
-            }
-        }
+        };
+        // openraft does not report every failed write of its log. It may go on running, and wait for that write forever.
+        let cause = tokio::select! {
+            biased;
+            error = self.raft_node.log.failed() => format!("{error}; free space on that disk or repair it"),
+            cause = stopped => cause,
+        };
+        MetadataError::Raft(cause.into())
+    }
+
+    /// Returns true if the Raft log could not be written. The node is then about to restart or exit.
+    pub fn has_log_failed(&self) -> bool {
+        self.raft_node.log.has_failed()
     }
 
     /// Tells the controller to give this node no new segments, because it is shutting down. If that fails, the next

@@ -12,7 +12,7 @@ use walrus_metadata::state::{Command, Incarnation, NodeInfo, Outcome};
 use walrus_peer::control::{CallError, Control};
 
 use crate::MetadataError;
-use crate::raft::messages::{Appended, Candidacy, RaftFailure, SnapshotChunk};
+use crate::raft::messages::{Appended, Candidacy, Heartbeat, RaftFailure, SnapshotChunk};
 use crate::raft::types::{LogId, RaftId, TypeConfig, Vote};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,6 +21,9 @@ pub(crate) enum Request {
     /// Raft entries or a heartbeat. `target` is the recipient's Raft id, which changes if the node rejoins with an
     /// empty directory.
     Append { target: RaftId, request: AppendEntriesRequest<TypeConfig> },
+    /// The short form of an `Append`, with the same target.
+    #[serde(rename = "H")]
+    Heartbeat(RaftId, Heartbeat),
     /// A Raft vote request.
     Vote { target: RaftId, request: Candidacy },
     /// Asks whether the recipient would grant that vote, and changes nothing. The reply is [`Reply::Vote`].
@@ -62,6 +65,9 @@ pub(crate) enum Request {
 #[serde(deny_unknown_fields)]
 pub(crate) enum Reply {
     Append(Result<Appended, RaftFailure>),
+    /// The heartbeat was accepted. Any other outcome is an `Append`.
+    #[serde(rename = "H")]
+    Heartbeat,
     Vote(Result<VoteResponse<TypeConfig>, RaftFailure>),
     Snapshot(Result<SnapshotResponse<TypeConfig>, RaftFailure>),
     /// The log index of the entry and the outcome of the command.

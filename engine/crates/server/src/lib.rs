@@ -150,7 +150,10 @@ async fn serve(socket: TcpStream, number: ConnectionNumber, slot: LoginSlot, por
             protocol @ (Protocol::Text | Protocol::Lines) => {
                 text::Connection::new(Channel::new(admitted)).with_lines(protocol == Protocol::Lines).run().await
             }
-            Protocol::Kafka => Box::pin(kafka::Connection::new(Channel::new(admitted), number).run()).await,
+            Protocol::Kafka => {
+                let abilities = admitted.abilities;
+                Box::pin(kafka::Connection::new(Channel::new(admitted), number, abilities).run()).await
+            }
         }
     });
     // Errors that matter were logged where they occurred.

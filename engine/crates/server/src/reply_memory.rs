@@ -7,9 +7,6 @@ use walrus_context::error::{BrokerError, ErrorKind};
 
 /// Replies up to this size need no reservation.
 pub(crate) const SMALL_BYTES: usize = 64 << 10;
-/// A reply may be this many times as large as the whole budget, and then takes all of it. Otherwise a batch that was stored
-/// with more memory would hold up its consumers for good.
-const OVERSIZE_FACTOR: usize = 4;
 
 /// The memory available for one reply: [`SMALL_BYTES`], or a larger reservation from the shared reply budget.
 #[derive(Default)]
@@ -30,10 +27,7 @@ impl ReplyMemory {
     pub(crate) fn grow(&mut self, replies: &Arc<Budget>, bytes: usize) -> Result<(), BrokerError> {
         if bytes > self.reply_bytes_max() {
             *self = ReplyMemory::default();
-            if bytes / OVERSIZE_FACTOR > replies.limit() {
-                let text = format!("a reply of {bytes} bytes does not fit in this node's memory; give it more");
-                return Err(BrokerError::new(ErrorKind::Overloaded, text));
-            }
+            // A reply that exceeds the whole budget takes all of it. Reads limit it to `Config::reply_bytes_max`.
             self.reserved = replies.try_reserve_message(bytes.min(replies.limit()));
             if self.reserved.is_none() {
                 return Err(BrokerError::new(ErrorKind::Overloaded, "too many replies are waiting for their clients"));

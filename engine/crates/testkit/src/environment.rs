@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::ResponseHeader;
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request};
 
-use crate::frames::frame;
+use crate::frames::{API_VERSIONS_VERSION, as_known_client, frame};
 use crate::history::Nanos;
 
 /// The network, the clock and the randomness of the clients.
@@ -27,6 +27,11 @@ pub trait Environment: Clone {
     fn nodes(&self) -> Vec<u64>;
     /// Returns true once the clients must stop, even in the middle of a transaction.
     fn is_stopped(&self) -> bool;
+
+    /// Returns the nodes' `--group-extensions`.
+    fn has_group_extensions(&self) -> bool {
+        true
+    }
 
     /// Returns a random number in `0..end`.
     fn below(&self, end: u64) -> u64 {
@@ -51,6 +56,16 @@ pub trait Environment: Clone {
         let mut body = self.call(stream, &frame(request, version, 1), u32::from_be_bytes).await.ok()?;
         ResponseHeader::decode(&mut body, R::Response::header_version(version)).expect("a response header");
         Some(R::Response::decode(&mut body, version).expect("a response of this version"))
+    }
+
+    /// Opens a Kafka connection. Half of them report a client that gets hints and referrals, and the others keep their
+    /// old routes.
+    async fn connect_as_any_client(&self, node: u64) -> Option<Self::Stream> {
+        let mut stream = self.connect(node).await.ok()?;
+        if self.one_in(2) {
+            self.request(&mut stream, &as_known_client(), API_VERSIONS_VERSION).await?;
+        }
+        Some(stream)
     }
 
     /// Returns a random node and a connection to it, or `None` if it cannot be reached.

@@ -8,7 +8,8 @@ use kafka_protocol::messages::incremental_alter_configs_request::{AlterConfigsRe
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
-    IncrementalAlterConfigsRequest, ListOffsetsRequest, ProduceRequest, RequestHeader, ResponseHeader, TopicName,
+    ApiVersionsRequest, IncrementalAlterConfigsRequest, ListOffsetsRequest, ProduceRequest, RequestHeader,
+    ResponseHeader, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes};
 use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
@@ -38,6 +39,17 @@ pub fn frame_as<R: Request>(client_id: &'static str, request: &R, version: i16, 
     frame.to_vec()
 }
 
+/// The version of [`as_known_client`].
+pub const API_VERSIONS_VERSION: i16 = 3;
+
+/// Returns the request with which a connection reports a client that gets hints and referrals. Any other connection is
+/// served at its old route.
+pub fn as_known_client() -> ApiVersionsRequest {
+    ApiVersionsRequest::default()
+        .with_client_software_name(StrBytes::from_static_str("librdkafka"))
+        .with_client_software_version(StrBytes::from_static_str("2.16.0"))
+}
+
 pub fn produce_request(topic: &str, batch: Bytes, acks: i16) -> ProduceRequest {
     produce_to(topic, 0, batch, acks)
 }
@@ -49,7 +61,7 @@ pub fn produce_to(topic: &str, partition: i32, batch: Bytes, acks: i16) -> Produ
 }
 
 /// Returns the request for the offset at `timestamp`. The partition has its name in the text protocol.
-pub(crate) fn list_offsets_request(partition: &str, timestamp: i64) -> ListOffsetsRequest {
+pub fn list_offsets_request(partition: &str, timestamp: i64) -> ListOffsetsRequest {
     let (topic, index) = split_partition(partition);
     let wanted = ListOffsetsPartition::default().with_partition_index(index as i32).with_timestamp(timestamp);
     let topic = ListOffsetsTopic::default().with_name(name(topic)).with_partitions(vec![wanted]);
@@ -148,6 +160,14 @@ fn encode(
 pub fn call<R: Request>(stream: &mut (impl Read + Write), request: &R, version: i16) -> io::Result<R::Response> {
     stream.write_all(&frame(request, version, 1))?;
     stream.flush()?;
+    response::<R>(stream, version)
+}
+
+/// Reads the next response, which belongs to a request of type `R`.
+///
+/// # Errors
+/// Like [`call`].
+pub fn response<R: Request>(stream: &mut impl Read, version: i16) -> io::Result<R::Response> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
     let mut body = vec![0; u32::from_be_bytes(length) as usize];

@@ -65,7 +65,7 @@ pub fn read_rows(mut offset: i64, mut fetch: impl FnMut(i64) -> PartitionData) -
         let sets = RecordBatchDecoder::decode_all(&mut bytes).expect("whole batches with good checksums");
         let position = sets.last().and_then(|set| set.records.last()).map(|record| record.offset + 1);
         let records = sets.into_iter().flat_map(|set| set.records).filter(|it| it.offset >= offset && !it.control);
-        rows.extend(records.map(|it| (it.offset, it.key.map(text).unwrap_or_default(), it.value.map(text))));
+        rows.extend(records.map(|it| (it.offset, it.key.map_or_default(text), it.value.map(text))));
         let next = headers.last().map_or(offset, |last| last.base_offset + last.span() as i64);
         assert!(next > offset, "the consumer is stuck at offset {offset} of {}", fetched.high_watermark);
         assert!(next < fetched.high_watermark || position == Some(next), "the partition ends with a hole");

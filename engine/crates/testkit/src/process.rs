@@ -14,9 +14,12 @@ use crate::{WAIT_TIMEOUT, eventually};
 /// Returns the path of the `walrus` binary that Cargo built for the running test program.
 ///
 /// Cargo sets the variable for integration tests only, so this crate cannot read it at compile time. A test program
-/// that is started without Cargo finds the binary above its own directory, `deps`.
+/// that is started without Cargo finds the binary in a directory above its own.
 pub fn binary() -> PathBuf {
-    let above = || std::env::current_exe().expect("the test program has a path").with_file_name("../walrus");
+    let above = || {
+        let test = std::env::current_exe().expect("the test program has a path");
+        test.ancestors().map(|dir| dir.join("walrus")).find(|path| path.is_file()).expect("the broker has been built")
+    };
     std::env::var_os("CARGO_BIN_EXE_walrus").map_or_else(above, PathBuf::from)
 }
 

@@ -79,7 +79,7 @@ impl<E: Environment> Route<E> {
     pub async fn connect(&mut self) -> Option<u64> {
         if self.connection.is_none() {
             self.is_routed = false;
-            self.connection = self.environment.connect_to_any().await;
+            self.open(self.environment.one_of(&self.environment.nodes())).await;
         }
         let asked = self.connection.as_ref()?.0;
         if !self.is_routed {
@@ -88,11 +88,15 @@ impl<E: Environment> Route<E> {
                 return None;
             };
             if node != asked {
-                self.connection = self.environment.connect(node).await.ok().map(|stream| (node, stream));
+                self.open(node).await;
             }
             self.is_routed = true;
         }
         self.node()
+    }
+
+    async fn open(&mut self, node: u64) {
+        self.connection = self.environment.connect_as_any_client(node).await.map(|stream| (node, stream));
     }
 
     /// Returns the id of the node in use.

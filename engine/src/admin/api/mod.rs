@@ -12,7 +12,6 @@ mod share_groups;
 mod topics;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,7 +81,7 @@ impl Api {
     }
 
     /// Records an event when a node stops or resumes responding, which the metadata does not show.
-    pub(super) async fn watch_nodes(&self) -> Infallible {
+    pub(super) async fn watch_nodes(&self) -> ! {
         let context = &self.broker.context;
         let mut before = BTreeSet::new();
         loop {

@@ -2,6 +2,7 @@
 
 mod groups;
 mod process;
+mod replication;
 mod tiering;
 
 use std::fmt;
@@ -22,7 +23,7 @@ use walrus_broker::status::cluster::Scraped;
 use walrus_broker::status::groups::Ages;
 use walrus_broker::status::topic_metrics::{TopicMetrics, topic_metrics};
 use walrus_client::protocol::metrics::BrokerMetrics;
-use walrus_client::protocol::status::{ClusterReport, Contact, GroupRow, ImpairedPartitions, ProblemKind, problems};
+use walrus_client::protocol::status::{ClusterReport, GroupRow, ProblemKind, problems};
 use walrus_common::histogram::{Histogram, HistogramSnapshot};
 use walrus_common::platform::{clock, exec};
 use walrus_common::types::{HandoverCause, NodeId};
@@ -128,6 +129,7 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
     problem_counts(&mut out, &cluster.report);
     node(&mut out, &status.broker);
     requests(&mut out, &broker.counters);
+    old_routes(&mut out, &broker.counters);
     fetched_bytes(&mut out, broker.log.fetched_bytes());
     connections(&mut out, &status.broker);
     certificates(&mut out, broker);
@@ -137,7 +139,8 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
     groups::counts(&mut out, broker);
     groups::share_groups(&mut out, broker, session);
     transactions(&mut out, &broker.transactions, &broker.log);
-    partitions(&mut out, &status.broker, cluster);
+    replication::partitions(&mut out, &status.broker, cluster);
+    replication::causes_and_links(&mut out, &status.broker);
     storage(&mut out, &status.broker, &broker.log);
     job_failures(&mut out, &broker.context.jobs);
     compaction(&mut out, &broker.cleaner, broker.context.jobs.errors(JobKind::Compaction));
@@ -213,6 +216,17 @@ fn requests(out: &mut Scrape, counters: &Counters) {
     by_protocol("walrus_fetch_wait_seconds", "Time for which a fetch waited for new records", |of| &of.fetch_wait);
 }
 
+fn old_routes(out: &mut Scrape, counters: &Counters) {
+    let forwarded = [("produce", &counters.forwarded_produce_bytes), ("fetch", &counters.forwarded_fetch_bytes)];
+    let rows = forwarded.into_iter().map(|(request, bytes)| {
+        (vec![("request", request.to_owned())], ConstCounter::new(bytes.load(Ordering::Relaxed)))
+    });
+    out.series("walrus_forwarded_bytes_total", "Records of Kafka clients with an old route, by `request`", rows);
+
+    let referrals = counters.referrals.load(Ordering::Relaxed);
+    out.counter("walrus_referrals_total", "Times that a Kafka consumer was sent to another replica", referrals);
+}
+
 fn fetched_bytes(out: &mut Scrape, bytes: &FetchedBytes) {
     let racks = [("same", Distance::SameRack), ("other", Distance::OtherRack), ("unknown", Distance::Unknown)];
     let rows = [("client", Hop::Client), ("replica", Hop::Replica)].into_iter().flat_map(|(hop_name, hop)| {
@@ -239,14 +253,14 @@ fn connections(out: &mut Scrape, broker: &BrokerMetrics) {
 }
 
 fn certificates(out: &mut Scrape, broker: &Broker) {
-    let expiries = broker.security.as_ref().map(|security| security.tls.expiries()).unwrap_or_default();
+    let expiries = broker.security.as_ref().map_or_default(|security| security.tls.expiries());
     let now = std::time::SystemTime::now();
     let rows = expiries.iter().map(|expiry| {
         let left = expiry.not_after.duration_since(now).unwrap_or_default();
         (vec![("certificate", expiry.name.to_owned())], ConstGauge::new(left.as_secs()))
     });
     out.series("walrus_certificate_expiry_seconds", "Time until a certificate of secure mode expires", rows);
-    let issuers = broker.security.as_ref().map(|security| security.logins.issuers()).unwrap_or_default();
+    let issuers = broker.security.as_ref().map_or_default(|security| security.logins.issuers());
     let rows = broker.context.config.oauth_issuers.iter().zip(issuers).map(|(settings, issuer)| {
         let age_ms = clock::now_ms().saturating_sub(issuer.fetched_at_ms().unwrap_or(0));
         (vec![("issuer", settings.name.clone())], ConstGauge::new(age_ms / 1000))
@@ -315,34 +329,6 @@ fn transactions(out: &mut Scrape, coordinators: &Coordinators, log: &Log) {
         "walrus_last_stable_offset_stalled_seconds",
         "Longest time for which one transaction has held back a partition led here",
         stalled_for.as_secs(),
-    );
-}
-
-fn partitions(out: &mut Scrape, broker: &BrokerMetrics, cluster: &Scraped) {
-    let ClusterReport { stale, nodes, partitions, .. } = &cluster.report;
-    let ImpairedPartitions { unavailable, under_replicated, .. } = partitions;
-    let down = nodes.iter().filter(|member| !stale && member.contact == Contact::Down).count() as u64;
-    out.gauge("walrus_topics", "Topics in the cluster", broker.topics);
-    out.gauge("walrus_partitions", "Partitions in the cluster", broker.partitions);
-    out.gauge("walrus_segments", "Segments in the cluster", broker.segments);
-    out.gauge("walrus_leader_partitions", "Partitions that this node leads", broker.leader_partitions);
-    out.gauge(
-        "walrus_leaderless_partitions",
-        "Partitions that are unavailable, because they have no reachable leader or no in-sync replica",
-        (!stale).then_some(unavailable.count),
-    );
-    out.gauge(
-        "walrus_under_replicated_partitions",
-        "Partitions with fewer in-sync replicas than they should have, and the unavailable ones",
-        under_replicated.count + unavailable.count,
-    );
-    out.gauge("walrus_under_replicated_segments", "Segments with too few replicas", broker.under_replicated_segments);
-    out.gauge("walrus_lagging_partitions", "Partitions in which this node lacks records", cluster.lagging_partitions);
-    out.gauge("walrus_unreachable_nodes", "Cluster members that this node cannot reach", down);
-    out.gauge(
-        "walrus_data_loss_events",
-        "Events in which acknowledged records were or may have been lost",
-        broker.data_loss_events,
     );
 }
 
@@ -433,7 +419,7 @@ fn memory(out: &mut Scrape, broker: &BrokerMetrics) {
 /// Adds the progress of balancing.
 fn balance(out: &mut Scrape, me: NodeId, broker: &BrokerMetrics) {
     let BrokerMetrics { balance, report, .. } = broker;
-    let disk = balance.nodes.iter().find(|share| share.node == me).map(|share| share.disk).unwrap_or_default();
+    let disk = balance.nodes.iter().find(|share| share.node == me).map_or_default(|share| share.disk);
     out.series(
         "walrus_pressure_ratio",
         "How close this node is to slowing its writers or to running out of space",

@@ -12,8 +12,8 @@ fn tables() -> String {
             text += &format!("\n### {heading}\n\n| Flag | Default | Description |\n|---|---|---|\n");
         }
         let value = flag.get_value_names().filter(|_| !flag.is_require_equals_set());
-        let value = value.map(|names| format!(" {}", names[0])).unwrap_or_default();
-        let default = flag.get_default_values().first().map(|it| format!("`{}` ", it.display())).unwrap_or_default();
+        let value = value.map_or_default(|names| format!(" {}", names[0]));
+        let default = flag.get_default_values().first().map_or_default(|it| format!("`{}` ", it.display()));
         let aliases = flag.get_visible_aliases().unwrap_or_default();
         let aliases: String = aliases.iter().map(|alias| format!(" Alias: `--{alias}`.")).collect();
         let (name, help) = (flag.get_long().expect("a long flag"), flag.get_help().expect("a description"));

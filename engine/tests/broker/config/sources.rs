@@ -97,6 +97,22 @@ fn the_former_name_of_the_default_durability_is_an_error_in_every_source() {
 }
 
 #[test]
+fn a_former_value_of_the_group_extensions_is_an_error_that_names_its_replacement() {
+    for value in ["all", "none", "backoff,exact-polls"] {
+        for loaded in [
+            load(&format!("--group-extensions {value}"), "", ""),
+            load("--dev", &format!("WALRUS_GROUP_EXTENSIONS={value}"), ""),
+            load("", "", &format!("group-extensions = '{value}'")),
+        ] {
+            let error = loaded.expect_err(value);
+            assert!(error.contains("true in place of `all`") && error.contains("false in place of `none`"), "{error}");
+        }
+    }
+    let flags = ["", "--group-extensions false", "--dev", "--dev --group-extensions true"];
+    assert_eq!(flags.map(|flags| config(flags, "", "").groups.has_extensions), [true, false, false, true]);
+}
+
+#[test]
 fn sizes_and_times_accept_units() {
     let file = "group-retention-ms = '2d'\nmax-frame-bytes = 1_048_576";
     let config = config("--max-segment-bytes 512MiB --idle-timeout-ms 1m30s", "WALRUS_LEASE_TIMEOUT_MS=1.5s", file);

@@ -10,7 +10,7 @@ use kafka_protocol::messages::produce_response::PartitionProduceResponse;
 use kafka_protocol::messages::{ApiVersionsRequest, FetchRequest, ResponseHeader};
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
-use walrus_testkit::frames::{frame_as, name, produce_request};
+use walrus_testkit::frames::{API_VERSIONS_VERSION, as_known_client, frame_as, name, produce_request};
 use walrus_testkit::text::RawClient;
 
 use crate::support::TestBroker;
@@ -23,6 +23,13 @@ pub struct Client {
 impl Client {
     pub fn connect(broker: &TestBroker) -> Self {
         Client::over(broker.client())
+    }
+
+    /// Connects as a client that is known to handle leader hints and referrals.
+    pub fn connect_as_known(broker: &TestBroker) -> Self {
+        let mut client = Client::connect(broker);
+        client.call(&as_known_client(), API_VERSIONS_VERSION);
+        client
     }
 
     pub fn over(raw: RawClient) -> Self {

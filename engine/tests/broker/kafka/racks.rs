@@ -27,7 +27,7 @@ fn fetch(client: &mut Client, rack: i32, offset: i64) -> (i16, i32, usize) {
 }
 
 #[test]
-fn a_consumer_is_referred_once_to_the_follower_in_its_rack_which_serves_only_that_rack() {
+fn a_consumer_is_referred_once_to_the_follower_in_its_rack_which_serves_a_known_client_only_in_that_rack() {
     let first = start(1, None);
     let second = start(2, Some(&first));
     assert_eq!(first.client().call("REGISTER t replicas=2"), "OK");
@@ -48,11 +48,13 @@ fn a_consumer_is_referred_once_to_the_follower_in_its_rack_which_serves_only_tha
     eventually("the follower serves", || fetch(at_follower, follower_id, 0) == served);
     eventually("the consumer may wait at the end", || fetch(at_follower, follower_id, 1) == (0, -1, 0));
     assert_eq!(fetch(at_follower, follower_id, 2).0, NOT_LEADER_OR_FOLLOWER, "only the leader rejects an offset");
-    assert_eq!(fetch(at_follower, leader_id, 0).0, NOT_LEADER_OR_FOLLOWER);
+    assert_eq!(fetch(&mut Client::connect_as_known(follower), leader_id, 0).0, NOT_LEADER_OR_FOLLOWER);
 
     let has_served = |broker| {
         let page = scrape(broker);
         ["same", "other"].map(|rack| value(&page, &format!("fetch_bytes_total{{hop=client,rack={rack}}}")) > Some(0.0))
     };
     assert_eq!([leader, follower].map(has_served), [[false, true], [true, false]]);
+
+    assert_eq!(fetch(at_follower, leader_id, 0), served, "any other client is served, as in Kafka");
 }

@@ -116,6 +116,26 @@ fn max_message_bytes_overrides_the_brokers_limit_as_far_as_the_memory_allows() {
 }
 
 #[test]
+fn a_stored_batch_that_a_smaller_node_cannot_send_is_reported_to_consumers_and_in_the_status() {
+    let (mut broker, mut client) = start();
+    for bytes in [100, 5 << 20] {
+        assert_eq!(client.produce("t", batch(&[vec![b'x'; bytes]], Compression::None)).error_code, 0);
+    }
+    broker.config.max_frame_bytes = 256 << 10;
+    broker.config.budgets.request_memory_bytes = 1 << 20;
+    broker.restart();
+
+    let mut client = Client::connect(&broker);
+    assert_eq!(records(&client.fetch("t", 0, 0)).len(), 1);
+    assert_eq!(client.fetch("t", 1, 0).error_code, 10, "MESSAGE_TOO_LARGE");
+    let mut text = broker.client();
+    assert!(text.call("FETCH t 1 1 1").contains("needs 21MiB of memory"));
+    eventually("the status reports it, although no client tries again", || {
+        text.call("CLUSTER status").contains("needs 21MiB of memory")
+    });
+}
+
+#[test]
 fn max_decompressed_message_bytes_limits_each_record_of_a_compressed_batch() {
     let (_broker, mut client) = start();
     set(&mut client, "max.decompressed.message.bytes", "1000");

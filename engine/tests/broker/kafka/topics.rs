@@ -285,6 +285,9 @@ fn names_that_kafka_rejects_are_rejected_in_both_protocols() {
     let mut client = Client::connect(&broker);
     let codes = ["a.b", "a.b", "a_b", "__cluster_metadata"].map(|topic| create(&mut client, topic, 1));
     assert_eq!(codes, [0, 36, 17, 42]);
+    let reserved = client.call(&creation("__cluster_metadata", 1), 4).topics.remove(0);
+    let text = "Creation of internal topic __cluster_metadata is prohibited.";
+    assert_eq!(reserved.error_message.as_deref(), Some(text));
     assert_eq!(client.call(&creation("a_b", 1).with_validate_only(true), 4).topics[0].error_code, 17);
     assert!(broker.client().call("REGISTER a_b").contains("collides with the topic a.b"));
 }

@@ -1,7 +1,7 @@
 //! Partially received requests that together exceed the memory budget.
 
 use std::io::Read;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use walrus_testkit::eventually;
 use walrus_testkit::text::{RawClient, frame};
@@ -33,8 +33,6 @@ fn partially_received_requests_do_not_deadlock() {
         client.send_bytes(&request(n)[..FIRST_PART]);
     }
     let mut used = || observer.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64().expect("a number");
-    // Unfinished frames may use half of the budget, and one frame may exceed that.
-    eventually("the memory for unfinished frames is used up", || used() >= 16 << 20);
     let rest: Vec<_> = (0..)
         .zip(clients)
         .map(|(n, mut client)| {
@@ -50,30 +48,58 @@ fn partially_received_requests_do_not_deadlock() {
     eventually("the memory is released", || used() < 1 << 20);
 }
 
-/// Without the limit on stalls, these clients would take turns to hold the memory for a whole frame timeout each.
+/// If these clients kept their buffers, they would take turns to hold the memory for a whole frame timeout each.
 #[test]
-fn stalled_frames_give_way_to_a_large_request() {
-    const FRAME_TIMEOUT: Duration = Duration::from_secs(20);
+fn stalled_requests_delay_no_other_and_are_completed_later() {
     let broker = TestBroker::start_with(|config| {
         config.budgets.request_memory_bytes = 4 * FRAME_BYTES;
-        config.frame_timeout_ms = FRAME_TIMEOUT.as_millis() as u64;
+        config.frame_timeout_ms = 600_000;
     });
     let mut client = broker.client();
     client.call("REGISTER t");
-    let request = frame(&[b"PUT t ".as_slice(), &vec![b'x'; RECORD_BYTES]].concat());
+    let record: Vec<u8> = (0..RECORD_BYTES).map(|at| (at % 251) as u8).collect();
+    let request = frame(&[b"PUT t ".as_slice(), &record].concat());
+    let sent = 20 << 10;
+
     let mut stalled: Vec<RawClient> = (0..100).map(|_| broker.client()).collect();
     for client in &mut stalled {
         assert_eq!(client.call("PING"), "OK");
+        client.send_bytes(&request[..sent]);
     }
-    let began = Instant::now();
-    stalled.iter_mut().for_each(|client| client.send_bytes(&request[..20 << 10]));
-    let mut used = || client.json("METRICS")["walrus"]["connection_buffer_bytes"].as_u64().expect("a number");
-    eventually("the memory is overdrawn", || used() > 20 << 20);
     client.send_bytes(&request);
     assert_eq!(client.receive(), b"OK");
-    let mut timeouts = || client.json("METRICS")["walrus"]["connection_timeouts"].as_u64().expect("a number");
-    eventually("a stalled client is disconnected", || timeouts() > 0);
-    assert!(began.elapsed() < FRAME_TIMEOUT);
+
+    // The last ones have found the memory short.
+    for client in &mut stalled[98..] {
+        client.send_bytes(&request[sent..]);
+        assert_eq!(client.receive(), b"OK");
+    }
+    assert!(client.fetch_all("t", 0).into_iter().eq((0..3).map(|offset| (offset, record.clone()))));
+    assert_eq!(client.json("METRICS")["walrus"]["connection_timeouts"], 0);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_line_that_waits_in_a_file_is_executed_when_its_newline_arrives() {
+    // Half of this is too little for a large frame, so the memory is always short.
+    let broker = TestBroker::start_with(|config| {
+        config.max_frame_bytes = 256 << 10;
+        config.budgets.request_memory_bytes = 1 << 20;
+    });
+    broker.client().call("REGISTER t");
+    let mut typing = broker.client();
+    typing.send_bytes(&[b"PUT t ".as_slice(), &vec![b'y'; 20 << 10]].concat());
+
+    let spooled = format!("{}/request-", broker.config.data_dir.display());
+    eventually("the line is in a file", || {
+        let files = std::fs::read_dir("/proc/self/fd").expect("is listed").flatten();
+        files.filter_map(|file| file.path().read_link().ok()).any(|path| path.to_string_lossy().starts_with(&spooled))
+    });
+    typing.send_bytes(b"z\n");
+    let mut reply = [0; 3];
+    typing.stream.read_exact(&mut reply).expect("a reply comes");
+    assert_eq!(&reply, b"OK\n");
+    assert!(broker.client().fetch_all("t", 0) == [(0, [vec![b'y'; 20 << 10], vec![b'z']].concat())]);
 }
 
 #[test]

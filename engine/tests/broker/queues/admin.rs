@@ -11,12 +11,12 @@ use kafka_protocol::messages::{
     DescribeConfigsRequest, ListGroupsRequest, OffsetCommitRequest, ShareGroupDescribeRequest,
 };
 use walrus_testkit::eventually;
-use walrus_testkit::frames::name;
+use walrus_testkit::frames::{alter_request, name};
 
 use super::{ACCEPT, START, acquired, configure, group, join, start, start_offset};
 use crate::kafka::client::Client;
 
-pub(super) fn reset(client: &mut Client, offset: i64) -> i16 {
+fn reset(client: &mut Client, offset: i64) -> i16 {
     let partition = AlterShareGroupOffsetsRequestPartition::default().with_start_offset(offset);
     let topic =
         AlterShareGroupOffsetsRequestTopic::default().with_topic_name(name("t")).with_partitions(vec![partition]);
@@ -32,7 +32,7 @@ fn delete_offsets(client: &mut Client) -> i16 {
     done.responses.first().map_or(done.error_code, |topic| topic.error_code)
 }
 
-pub(super) fn delete(client: &mut Client) -> i16 {
+fn delete(client: &mut Client) -> i16 {
     client.call(&DeleteGroupsRequest::default().with_groups_names(vec![group()]), 2).results[0].error_code
 }
 
@@ -91,8 +91,14 @@ fn a_name_belongs_to_one_kind_of_group() {
         .with_rebalance_timeout_ms(1000)
         .with_subscribed_topic_names(Some(vec![name("t")]));
     assert_eq!([commit(client), client.call(&join, 0).error_code], [69, 69]);
+    assert_eq!(reset(client, 0), 0);
     assert_eq!(&*client.call(&ListGroupsRequest::default(), 5).groups[0].group_type, "share");
-    assert_eq!([delete(client), commit(client), reset(client, 0), configure(client, START, "latest")], [0, 0, 69, 40]);
+    assert_eq!([delete(client), commit(client)], [0, 69], "the settings still have the name");
+
+    let mut restore_default = alter_request("q", START, None);
+    restore_default.resources[0].resource_type = 32;
+    assert_eq!(client.call(&restore_default, 1).responses[0].error_code, 0);
+    assert_eq!([commit(client), reset(client, 0), configure(client, START, "latest")], [0, 69, 40]);
 }
 
 #[test]
@@ -114,4 +120,14 @@ fn an_invalid_setting_changes_nothing_and_every_setting_is_documented() {
     for config in configs {
         assert!(include_str!("../../../../docs/queues.md").contains(&format!("| `{}` |", config.name)), "{config:?}");
     }
+}
+
+#[test]
+fn settings_neither_create_a_group_nor_go_with_it() {
+    let (broker, mut client) = start(1);
+    let listed = |client: &mut Client| client.call(&ListGroupsRequest::default(), 5).groups.len();
+    assert_eq!((listed(&mut client), delete(&mut client)), (0, 69));
+    assert_eq!((reset(&mut client, 1), listed(&mut client)), (0, 1));
+    assert_eq!((delete(&mut client), listed(&mut client)), (0, 0));
+    assert_eq!(join(&broker, "a").take(1), [(0, 1)], "the group still starts at the earliest offset");
 }

@@ -6,7 +6,7 @@ use kafka_protocol::records::Compression;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::batch;
 
-use super::{ACCEPT, RELEASE, START, acquired, configure, join, prepare, start, start_offset};
+use super::{ACCEPT, BATCH_OPTIMIZED, RELEASE, START, acquired, configure, join, prepare, start, start_offset};
 use crate::read_committed::Producer;
 use crate::support::TestBroker;
 
@@ -191,4 +191,26 @@ fn a_long_aborted_transaction_is_skipped_with_few_commits() {
     let of_groups =
         topics.as_array().expect("a list").iter().filter(|row| row["topic"].to_string().contains("__consumer"));
     assert!((1..20).contains(&of_groups.filter_map(|row| row["next_offset"].as_u64()).sum::<u64>()));
+}
+
+#[test]
+fn with_a_limit_of_two_the_last_deliveries_come_together() {
+    let (broker, mut client) = start(2);
+    configure(&mut client, "share.delivery.count.limit", "2");
+    let mut member = join(&broker, "a");
+    member.take(2);
+    assert_eq!(member.ack(0, &[RELEASE; 2]), 0);
+    assert_eq!(acquired(&member.fetch(9, 0)), [(0, 2), (1, 2)]);
+}
+
+#[test]
+fn without_a_record_limit_a_fetch_completes_its_last_batch() {
+    let (broker, mut client) = start(3);
+    for count in [2, 1, 2] {
+        assert_eq!(client.produce("t", batch(&vec!["job"; count], Compression::None)).error_code, 0);
+    }
+    let mut member = join(&broker, "a");
+    member.request.share_acquire_mode = BATCH_OPTIMIZED;
+    let taken = [1, 3, 1].map(|max_records| member.take(max_records));
+    assert_eq!(taken, [0..3, 3..6, 6..8].map(|offsets| offsets.map(|it| (it, 1)).collect::<Vec<_>>()));
 }

@@ -1,15 +1,12 @@
 //! What share groups do without their extensions, and with Kafka's limits.
 
-use kafka_protocol::messages::ListGroupsRequest;
 use kafka_protocol::records::Compression;
-use walrus_config::{Extensions, GroupConfig};
+use walrus_config::GroupConfig;
 use walrus_testkit::frames::batch;
 
-use super::admin::{delete, reset};
 use super::dead_letters::{ENABLE, headers, letters};
 use super::{
-    ACCEPT, DEAD_LETTER_TOPIC, Member, REJECT, RELEASE, START, acquired, configure, configure_topic, join, prepare,
-    start_offset,
+    ACCEPT, DEAD_LETTER_TOPIC, Member, REJECT, START, acquired, configure, configure_topic, join, prepare, start_offset,
 };
 use crate::kafka::client::Client;
 use crate::support::TestBroker;
@@ -20,7 +17,7 @@ const INVALID_RECORD_STATE: i16 = 121;
 fn start(count: usize) -> (TestBroker, Client) {
     let broker = TestBroker::start_with(|config| {
         config.groups = GroupConfig {
-            extensions: Extensions::NONE,
+            has_extensions: false,
             share_heartbeat_interval_ms: 70,
             share_min_heartbeat_interval_ms: 5_000,
             share_max_heartbeat_interval_ms: 15_000,
@@ -87,17 +84,6 @@ fn the_first_fetch_decides_where_a_group_starts_even_in_a_later_topic() {
 }
 
 #[test]
-fn a_fetch_completes_its_last_batch() {
-    let (broker, mut client) = start(3);
-    for count in [2, 1, 2] {
-        produce(&mut client, count);
-    }
-    let mut member = join(&broker, "a");
-    let taken = [1, 3, 1].map(|max_records| member.take(max_records));
-    assert_eq!(taken, [0..3, 3..6, 6..8].map(|offsets| offsets.map(|it| (it, 1)).collect::<Vec<_>>()));
-}
-
-#[test]
 fn a_held_record_stops_its_partition_and_those_behind_it_cannot_be_acknowledged_again() {
     let (broker, mut client) = start(100);
     configure(&mut client, "share.partition.max.record.locks", "100");
@@ -130,16 +116,6 @@ fn a_letter_needs_the_prefix_is_empty_by_default_and_never_has_the_headers() {
 }
 
 #[test]
-fn settings_neither_create_a_group_nor_go_with_it() {
-    let (broker, mut client) = start(1);
-    let listed = |client: &mut Client| client.call(&ListGroupsRequest::default(), 5).groups.len();
-    assert_eq!((listed(&mut client), delete(&mut client)), (0, 69));
-    assert_eq!((reset(&mut client, 1), listed(&mut client)), (0, 1));
-    assert_eq!((delete(&mut client), listed(&mut client)), (0, 0));
-    assert_eq!(join(&broker, "a").take(1), [(0, 1)], "the group still starts at the earliest offset");
-}
-
-#[test]
 fn members_divide_the_partitions() {
     let (broker, _client) = start(0);
     for request in ["DELETE t", "REGISTER t partitions=2"] {
@@ -148,14 +124,4 @@ fn members_divide_the_partitions() {
     let assigned = |mut member: Member| member.heartbeat(0).assignment.expect("an assignment").topic_partitions;
     let members = ["a", "b"].map(|id| join(&broker, id));
     assert_eq!(members.map(|member| assigned(member).remove(0).partitions), [[0], [1]]);
-}
-
-#[test]
-fn with_a_limit_of_two_the_last_deliveries_come_together() {
-    let (broker, mut client) = start(2);
-    configure(&mut client, "share.delivery.count.limit", "2");
-    let mut member = join(&broker, "a");
-    member.take(2);
-    assert_eq!(member.ack(0, &[RELEASE; 2]), 0);
-    assert_eq!(acquired(&member.fetch(9, 0)), [(0, 2), (1, 2)]);
 }

@@ -23,6 +23,9 @@ pub const ACCEPT: i8 = 1;
 pub const RELEASE: i8 = 2;
 pub const REJECT: i8 = 3;
 pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+/// The acquire modes, which need version 2 of `ShareFetch`.
+const BATCH_OPTIMIZED: i8 = 0;
+const RECORD_LIMIT: i8 = 1;
 const START: &str = "share.auto.offset.reset";
 
 fn group() -> GroupId {
@@ -90,9 +93,10 @@ pub struct Member {
 }
 
 impl Member {
+    /// Joins as a member that gets no more records than it asks for.
     pub fn join(client: Client, id: &'static str) -> Self {
         let request = ShareFetchRequest::default().with_group_id(Some(group())).with_member_id(Some(id.into()));
-        let mut member = Member { client, request };
+        let mut member = Member { client, request: request.with_share_acquire_mode(RECORD_LIMIT) };
         member.subscribe();
         member
     }
@@ -122,13 +126,13 @@ impl Member {
     }
 
     pub fn send_fetch(&mut self, max_records: i32, wait_ms: i32) {
-        self.client.send(&self.request.clone().with_max_records(max_records).with_max_wait_ms(wait_ms), 1);
+        self.client.send(&self.request.clone().with_max_records(max_records).with_max_wait_ms(wait_ms), 2);
         self.request.share_session_epoch += 1;
         self.request.topics[0].partitions[0].acknowledgement_batches.clear();
     }
 
     pub fn receive(&mut self) -> ShareFetchResponse {
-        self.client.receive::<ShareFetchRequest>(1)
+        self.client.receive::<ShareFetchRequest>(2)
     }
 
     pub fn fetch(&mut self, max_records: i32, wait_ms: i32) -> ShareFetchResponse {

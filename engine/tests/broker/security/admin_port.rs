@@ -35,7 +35,7 @@ fn connect(node: &Node, address: SocketAddr) -> Wire {
 fn get(wire: &mut Wire, path: &str, login: Option<(&str, &str)>) -> (u16, String) {
     let header =
         |(user, password)| format!("authorization: Basic {}\r\n", BASE64_STANDARD.encode(format!("{user}:{password}")));
-    get_with_header(wire, path, &login.map(header).unwrap_or_default())
+    get_with_header(wire, path, &login.map_or_default(header))
 }
 
 fn get_with_header(wire: &mut Wire, path: &str, login: &str) -> (u16, String) {

@@ -169,7 +169,7 @@ fn a_consumer_reaches_the_end_before_a_gap_and_an_open_transaction_behind_it() {
 /// Returns true if the last segment of every topic has a clean marker.
 fn all_have_clean_markers(dir: &Path, topics: usize) -> bool {
     let bytes = std::fs::read(dir.join("fences")).unwrap_or_default();
-    let entries = bytes.chunks_exact(FenceEntry::BYTES).filter_map(|slot| FenceEntry::decode(slot).ok());
+    let entries = bytes.as_chunks::<{ FenceEntry::BYTES }>().0.iter().filter_map(|slot| FenceEntry::decode(slot).ok());
     let newest: std::collections::HashMap<_, _> = entries.map(|entry| (entry.uid, entry)).collect();
     newest.values().filter(|entry| entry.clean_length.is_some()).count() == topics
 }

@@ -72,16 +72,18 @@ fn an_ack_with_a_record_that_the_connection_does_not_hold_changes_nothing() {
 }
 
 #[test]
-fn a_new_connection_is_another_member_but_can_repeat_an_accept() {
-    let broker = queue(&["a", "b"]);
+fn a_new_connection_is_another_member_but_can_repeat_an_accept_before_the_start_offset() {
+    let broker = queue(&["a", "b", "c"]);
     let mut old = worker(&broker);
-    take(&mut old, 2, WAIT);
-    assert_eq!(ack(&mut old, AckType::Accept, &[1]), Ok(()));
+    take(&mut old, 3, WAIT);
+    assert_eq!(ack(&mut old, AckType::Accept, &[0, 2]), Ok(()));
     drop(old);
     let mut new = worker(&broker);
-    assert_eq!(ack(&mut new, AckType::Accept, &[1]), Ok(()));
-    assert_eq!(ack(&mut new, AckType::Accept, &[0]), Err(Some(ErrorCode::InvalidRecordState)));
-    assert_eq!(take(&mut new, 2, Duration::from_secs(20)), [(0, 2)], "the lock must end before it expires");
+    assert_eq!(ack(&mut new, AckType::Accept, &[0]), Ok(()));
+    for offset in [1, 2] {
+        assert_eq!(ack(&mut new, AckType::Accept, &[offset]), Err(Some(ErrorCode::InvalidRecordState)));
+    }
+    assert_eq!(take(&mut new, 2, Duration::from_secs(20)), [(1, 2)], "the lock must end before it expires");
 }
 
 #[test]
@@ -112,7 +114,7 @@ fn records_that_do_not_fit_into_a_reply_keep_their_delivery_count() {
     let broker = queue(&[&large, &large]);
     let mut client = worker(&broker);
     for offset in 0..2 {
-        let records = client.take("t", "g", 9, Duration::ZERO).expect("TAKE succeeds");
+        let records = client.take("t", "g", 9, WAIT).expect("TAKE succeeds");
         let found: Vec<_> = records.iter().map(|it| (it.offset, it.delivery_count, it.value.len())).collect();
         assert_eq!(found, [(offset, 1, large.len())]);
     }

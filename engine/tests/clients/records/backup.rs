@@ -79,6 +79,19 @@ fn a_tiered_topic_is_restored_to_a_cluster_without_a_bucket() {
 }
 
 #[test]
+fn a_topic_with_racks_for_its_leaders_is_restored_to_a_cluster_in_other_racks() {
+    let backup = tempfile::tempdir().unwrap();
+    let brokers = ["--rack=a", "--rack=x"].map(|rack| Broker::start_with(&[rack]));
+    let [old, new] = brokers.each_ref().map(Cli::of);
+    old.run("topic create t --retention 1d --leader-racks a");
+    old.run("append t one two");
+    old.run(&format!("topic backup --to {}", backup.path().display()));
+    new.run(&format!("topic restore --from {}", backup.path().display()));
+    assert_eq!(new.records("t"), old.records("t"));
+    assert_eq!(settings(&new, "t")["retention_ms"], 86_400_000);
+}
+
+#[test]
 fn a_killed_backup_is_incomplete_until_it_is_resumed() {
     let (broker, dir) = (Broker::start(), tempfile::tempdir().unwrap());
     let (cli, dir) = (Cli::of(&broker), dir.path().to_str().unwrap());

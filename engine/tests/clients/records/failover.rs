@@ -37,6 +37,32 @@ fn produce_and_follow_survive_the_death_of_the_leader() {
     assert!(cli.run("consume a") == input);
 }
 
+/// The input exceeds the sockets' buffers, so the producer may be writing when it meets the frozen node.
+#[test]
+#[ignore = "slow"]
+fn produce_keeps_each_partition_in_order_while_leaders_move_and_one_freezes() {
+    let cluster = Cluster::start(3);
+    let cli = cli_of(&cluster);
+    cluster.register("a", &["partitions=3", "segment_entries=1500", "rotate=always"]);
+    let input = keyed_lines(30_000, 1000);
+    let mut producer = cli.spawn("produce a --key-separator : --timeout-ms 120000");
+    let mut stdin = producer.stdin.take().unwrap();
+    let (before, after) = input.as_bytes().split_at(input.len() / 2);
+    stdin.write_all(before).unwrap();
+
+    cluster.node(3).pause();
+    let frozen_at = Instant::now();
+    stdin.write_all(after).unwrap();
+    drop(stdin);
+    assert!(producer.wait().unwrap().success() && frozen_at.elapsed() < Duration::from_secs(100));
+    cluster.node(3).resume();
+
+    let number = |record: &serde_json::Value| record["value"].as_str().unwrap().parse::<usize>().unwrap();
+    let records = cli.records("a");
+    assert_eq!(records.len(), 30_000);
+    assert!(records.is_sorted_by(|a, b| a["partition"] != b["partition"] || number(a) < number(b)));
+}
+
 #[test]
 #[ignore = "slow"]
 fn follow_leaves_a_frozen_leader_before_the_request_timeout() {

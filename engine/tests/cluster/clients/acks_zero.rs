@@ -10,7 +10,7 @@ use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_request, batch, call, frame, produce_request};
 
-use crate::support::kafka_client::connect;
+use crate::support::kafka_client::{connect, connect_as_known_client};
 
 /// Returns a request with one batch of two records.
 fn request(topic: &str, value: &str, acks: i16) -> Vec<u8> {
@@ -30,10 +30,19 @@ fn values(cluster: &Cluster, topic: &str) -> Vec<String> {
 
 #[test]
 fn batches_follow_a_moving_leader_in_order_and_other_topics_are_unaffected() {
-    let cluster = Cluster::start(3);
+    follow_a_moving_leader(&Cluster::start(3));
+}
+
+#[test]
+fn batches_are_forwarded_at_the_previous_feature_level_too() {
+    follow_a_moving_leader(&Cluster::start_with(3, &["--test-levels", "6"]));
+}
+
+fn follow_a_moving_leader(cluster: &Cluster) {
     cluster.register("moves", &["segment_entries=10", "rotate=always"]);
     cluster.register("stays", &[]);
-    let mut stream = connect(&cluster.node(cluster.leader(1, "stays")).client_address()).expect("connects");
+    let mut stream =
+        connect_as_known_client(&cluster.node(cluster.leader(1, "stays")).client_address()).expect("connects");
     let send = |stream: &mut TcpStream, numbers: std::ops::Range<u32>| {
         let requests = numbers.flat_map(|n| ["moves", "stays"].map(|topic| request(topic, &n.to_string(), 0)));
         stream.write_all(&requests.flatten().collect::<Vec<u8>>()).expect("the broker keeps reading");
@@ -53,8 +62,8 @@ fn batches_follow_a_moving_leader_in_order_and_other_topics_are_unaffected() {
     drop(stream);
     let expected: Vec<String> = (0..2 * (sent + 20)).map(|n| (n / 2).to_string()).collect();
     for topic in ["moves", "stays"] {
-        eventually("all records arrive", || values(&cluster, topic).len() >= expected.len());
-        assert_eq!(values(&cluster, topic), expected, "{topic}");
+        eventually("all records arrive", || values(cluster, topic).len() >= expected.len());
+        assert_eq!(values(cluster, topic), expected, "{topic}");
     }
 }
 

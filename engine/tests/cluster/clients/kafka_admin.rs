@@ -75,10 +75,11 @@ fn a_reassignment_moves_the_leader_and_changes_the_replication_factor_under_load
         load.wait_acked(100);
         // A loaded machine can make a node look unreachable for a moment.
         eventually("the reassignment is accepted", || reassign("t", wanted) == 0);
-        assert_eq!(replicas(), wanted);
+        eventually("the reassignment is complete", || replicas() == wanted);
     }
     eventually("any followers change the replication factor", || reassign("t", &[1, 3]) == 0);
-    assert_eq!(replicas(), [1, 2], "the cluster chooses them");
+    eventually("the cluster chooses no follower that the plan removes", || replicas() == [1, 3]);
+    eventually("the cluster's own choice is accepted", || reassign("t", &[1, 2]) == 0);
     assert_eq!(reassign("t", &[1, 3]), 39, "other followers alone are not possible");
     eventually("the reassignment is accepted", || reassign("t", &[3, 1, 2]) == 0);
     for wrong in [&[][..], &[4], &[-1], &[1, 1], &[1, 4], &[1, 2, 3, 4]] {
@@ -87,7 +88,7 @@ fn a_reassignment_moves_the_leader_and_changes_the_replication_factor_under_load
     assert_eq!(reassign("two", &[1]), 39, "the other partition is missing");
     assert_eq!(replicas().len(), 3);
     let history = load.finish();
-    // One segment was written to node 1 alone.
+    // The partition has been on node 1 alone.
     cluster.wait_fully_replicated(1);
     cluster.node_mut(1).kill();
     cluster.verify("t", history);

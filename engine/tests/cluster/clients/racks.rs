@@ -13,7 +13,7 @@ use walrus_testkit::eventually;
 use walrus_testkit::frames::name;
 use walrus_testkit::transactions::rack_of;
 
-use crate::support::kafka_client::{call, configure, connect};
+use crate::support::kafka_client::{call, configure, connect, connect_as_known_client};
 use crate::support::transactional_load::TransactionalLoad;
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
@@ -42,7 +42,7 @@ struct Consumer {
 
 impl Consumer {
     fn new(cluster: &Cluster, node: u64, rack: &str) -> Self {
-        let stream = connect(&cluster.node(node).client_address()).expect("connects");
+        let stream = connect_as_known_client(&cluster.node(node).client_address()).expect("connects");
         Consumer { stream, topic: "t".to_owned(), rack: rack.to_owned(), session_id: 0, epoch: 0 }
     }
 
@@ -228,7 +228,7 @@ fn with_a_moved_backlog() -> (Cluster, u64, u64) {
 fn a_consumer_reads_a_moved_backlog_at_its_holder_and_is_sent_back() {
     let (cluster, holder, leader) = with_a_moved_backlog();
     let mut at_leader = Consumer::new(&cluster, leader, "");
-    assert_eq!(at_leader.fetch(0, 60_000), (0, Some(holder), vec![]));
+    assert_eq!(at_leader.fetch(0, 0), (0, Some(holder), vec![]));
 
     let mut at_holder = Consumer::new(&cluster, holder, "");
     let first = eventually("the holder serves", || at_holder.poll(0, 0).filter(|data| data.error_code == 0));
@@ -280,4 +280,35 @@ fn the_leader_relays_and_reads_ahead_where_a_referral_does_not_help() {
 
     assert_eq!(Consumer::new(&cluster, leader, "").fetch(8, 0).2[0], 8, "the rest is small");
     assert_eq!(Consumer::new(&cluster, leader, &rack_of(leader)).fetch(0, 0).2[0], 0, "the holder is in another rack");
+}
+
+#[test]
+fn a_consumer_is_sent_to_a_holder_only_if_it_is_known_to_follow_and_gains_from_it() {
+    let (mut cluster, holder, leader) = with_a_moved_backlog();
+    let stream = connect(&cluster.node(leader).client_address()).expect("connects");
+    let mut unknown = Consumer { stream, ..Consumer::new(&cluster, leader, "") };
+    assert_eq!(unknown.fetch(0, 0).2[0], 0);
+
+    let mut patient = Consumer::new(&cluster, leader, "");
+    for offset in 0..3 {
+        assert_eq!(patient.fetch(offset, 30_000).2[0], offset, "one long poll would cost more than the whole relay");
+    }
+
+    assert_eq!(Consumer::new(&cluster, leader, "").fetch(0, 0).1, Some(holder));
+    cluster.node_mut(holder).stop();
+    assert_eq!(Consumer::new(&cluster, leader, "").fetch(0, 0).1, None, "the holder's lease has not expired yet");
+}
+
+#[test]
+fn a_frozen_holder_does_not_hold_up_the_fetch() {
+    let (cluster, holder, leader) = with_a_moved_backlog();
+    cluster.node(holder).pause();
+    // The first fetches wait until the holder's lease has expired. Every later one used to wait for 8.5 s.
+    eventually("the fetch fails at once", || {
+        let began = std::time::Instant::now();
+        Consumer::new(&cluster, leader, "").fetch(8, 0).0 != 0 && began.elapsed() < Duration::from_millis(400)
+    });
+
+    cluster.node(holder).resume();
+    eventually("the records are relayed again", || Consumer::new(&cluster, leader, "").fetch(8, 0).2.contains(&8));
 }

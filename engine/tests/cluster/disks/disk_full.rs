@@ -1,8 +1,11 @@
 //! One node's disk is full. The others continue, and the node catches up once there is space.
 
-use walrus_faults::{SmallDisk, or_skip};
+use std::process::Command;
+
+use walrus_faults::{FileSystem, SmallDisk, or_skip};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::text::RawClient;
 
 use crate::support::under_load::UnderLoad;
 
@@ -42,4 +45,67 @@ fn a_node_with_a_full_disk_can_be_decommissioned() {
     under_load.cluster.decommission(SMALL);
     under_load.wait_for_progress();
     under_load.verify();
+}
+
+/// After a copy with reflinks, each write to the metadata log needs new space. A supervisor keeps starting the node
+/// while space comes free, block by block. Each start must exit or get past its first metadata write.
+fn a_node_whose_metadata_log_cannot_be_written_exits(kind: FileSystem) {
+    const CRUMBS: usize = 80;
+    let mut cluster = Cluster::prepare_here(1, &[]);
+    let node = cluster.node_mut(1);
+    let dir = node.data_dir();
+    std::fs::create_dir_all(&dir).expect("the mount point is created");
+    let Some(disk) = or_skip(SmallDisk::format(&dir, kind, 320 << 20)) else { return };
+    let shell = |line: &str| {
+        assert!(Command::new("sh").args(["-c", line]).current_dir(&dir).status().expect("sh runs").success());
+    };
+
+    node.start(&[]);
+    node.wait_ready();
+    let address = node.client_address().parse().expect("an address");
+    assert_eq!(["REGISTER t", "PUT t x"].map(|request| RawClient::connect(address).call(request)), ["OK", "OK"]);
+    node.stop();
+
+    shell("mkdir .copy && cp -r --reflink=always * .copy");
+    shell(&format!("for n in $(seq {CRUMBS}); do head -c 4096 /dev/zero > .copy/crumb$n; done; sync -f ."));
+    for _ in 0..3 {
+        // A commit of the file system returns what it had set aside for the earlier writes.
+        disk.fill(usize::MAX).expect("the disk is filled");
+        shell("sync -f .");
+    }
+
+    for crumb in 1..=CRUMBS {
+        node.start(&[]);
+        let keeps_running = eventually("the node exits or goes on", || {
+            let is_ready = node.admin_get("/readyz").is_some_and(|(status, _)| status == 200);
+            // The recovery of its segment follows that write, and may have to wait for more space.
+            let goes_on = is_ready || node.log().contains("failed to fence");
+            node.try_wait().map(|_| false).or(goes_on.then_some(true))
+        });
+        if keeps_running {
+            break;
+        }
+        shell(&format!("rm .copy/crumb{crumb} && sync -f ."));
+    }
+    assert!(node.log().contains("free space on that disk"), "the log has never failed: {}", node.log_tail());
+
+    disk.make_space().expect("space is freed");
+    shell("sync -f .");
+    if !node.is_running() {
+        node.start(&[]);
+    }
+    node.wait_ready();
+    assert_eq!(RawClient::connect(address).fetch_all("t", 0), [(0, b"x".to_vec())]);
+}
+
+#[test]
+#[ignore = "needs btrfs-progs"]
+fn a_node_exits_if_its_shared_metadata_log_has_no_space_on_btrfs() {
+    a_node_whose_metadata_log_cannot_be_written_exits(FileSystem::Btrfs);
+}
+
+#[test]
+#[ignore = "needs xfsprogs"]
+fn a_node_exits_if_its_shared_metadata_log_has_no_space_on_xfs() {
+    a_node_whose_metadata_log_cannot_be_written_exits(FileSystem::Xfs);
 }

@@ -3,6 +3,7 @@
 mod disk_full;
 mod empty_disk;
 mod lost_majority;
+mod placement;
 mod power_loss;
 mod pressure;
 mod replace_nodes;

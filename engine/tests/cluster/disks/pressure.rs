@@ -18,12 +18,18 @@ const DISK_BYTES: u64 = 400 << 20;
 
 /// Starts nodes on small disks. Their leaders are never evened out, so only pressure and failures move a partition.
 fn start(nodes: u64, has_racks: bool) -> Option<(Cluster, Vec<SmallDisk>)> {
-    let flags = ["--flush-interval-ms", "100", "--monitor-check-ms", "200", "--balance-delay-ms", "3600000"];
-    let mut cluster = Cluster::prepare_here(nodes, &flags);
+    let racks: Vec<String> = (1..=nodes).map(|id| if has_racks { rack_of(id) } else { String::new() }).collect();
+    start_with(&racks.iter().map(String::as_str).collect::<Vec<_>>(), "3600000")
+}
+
+/// Starts a node on a small disk for each of `racks`, in which "" stands for none.
+pub(super) fn start_with(racks: &[&str], balance_delay_ms: &str) -> Option<(Cluster, Vec<SmallDisk>)> {
+    let flags = ["--flush-interval-ms", "100", "--monitor-check-ms", "200", "--balance-delay-ms", balance_delay_ms];
+    let mut cluster = Cluster::prepare_here(racks.len() as u64, &flags);
     let mut disks = Vec::new();
-    for id in cluster.ids() {
+    for (id, rack) in (1..).zip(racks) {
         let node = cluster.node_mut(id);
-        node.flags.extend(has_racks.then(|| format!("--rack={}", rack_of(id))));
+        node.flags.extend((!rack.is_empty()).then(|| format!("--rack={rack}")));
         std::fs::create_dir_all(node.data_dir()).expect("the mount point is created");
         disks.push(or_skip(SmallDisk::mount(&node.data_dir(), DISK_BYTES, 100_000))?);
     }
@@ -32,13 +38,13 @@ fn start(nodes: u64, has_racks: bool) -> Option<(Cluster, Vec<SmallDisk>)> {
     Some((cluster, disks))
 }
 
-fn metric(cluster: &Cluster, node: u64, series: &str) -> f64 {
+pub(super) fn metric(cluster: &Cluster, node: u64, series: &str) -> f64 {
     let (_, page) = eventually("the metrics are served", || cluster.node(node).admin_get("/metrics"));
     page.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok()).expect("is exported")
 }
 
 /// Leaves `node` a little more free space than the reserve, and relieves all others.
-fn squeeze(cluster: &Cluster, disks: &[SmallDisk], node: u64) {
+pub(super) fn squeeze(cluster: &Cluster, disks: &[SmallDisk], node: u64) {
     disks.iter().for_each(|disk| disk.make_space().expect("space is freed"));
     let free_bytes = eventually("the node answers", || cluster.node(node).metrics()?["walrus"]["free_bytes"].as_u64());
     disks[node as usize - 1].fill((free_bytes - DISK_BYTES / 11) as usize).expect("the disk is filled");
@@ -46,11 +52,11 @@ fn squeeze(cluster: &Cluster, disks: &[SmallDisk], node: u64) {
 }
 
 /// Returns the nodes of the open segment, starting with its leader.
-fn replicas(cluster: &Cluster, topic: &str) -> Vec<u64> {
+pub(super) fn replicas(cluster: &Cluster, topic: &str) -> Vec<u64> {
     serde_json::from_value(cluster.state(cluster.running()[0], topic)["replicas"].take()).expect("node ids")
 }
 
-fn wait_until_moved(cluster: &Cluster, topic: &str, from: u64) {
+pub(super) fn wait_until_moved(cluster: &Cluster, topic: &str, from: u64) {
     eventually(&format!("{topic} has left node {from}"), || !replicas(cluster, topic).contains(&from));
 }
 

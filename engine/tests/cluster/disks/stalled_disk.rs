@@ -1,9 +1,10 @@
 //! A node's disk stalls: its I/O blocks without an error while its network keeps working. Its partitions fail over, and
 //! it recovers once the disk resumes.
 
+use std::process::Command;
 use std::time::Duration;
 
-use walrus_faults::{DiskSize, DiskStall, Machine, or_skip};
+use walrus_faults::{DiskSize, DiskStall, Machine, ThrottledDisk, or_skip};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 
@@ -44,6 +45,48 @@ fn stall_every_disk_in_turn(durability: &str) {
         under_load.wait_for_recovery();
     }
     under_load.verify();
+}
+
+/// For six seconds none of the node's writes completes, while those of the others take milliseconds.
+#[test]
+#[ignore = "long: waits for a slow disk"]
+fn a_node_whose_disk_works_off_a_long_queue_does_not_give_up() {
+    const BUSY: u64 = 3;
+    let flags = ["--flush-interval-ms", "3600000", "--writeback-backlog-bytes", "1000000000"];
+    let mut cluster = Cluster::prepare_here(3, &flags);
+    // Every node needs a device of its own. On a shared one, the others would report the busy node's writes and those of
+    // other tests as their own speed, and could seem to be three times as fast.
+    let mut disks = Vec::new();
+    for id in cluster.ids() {
+        let dir = cluster.node(id).data_dir();
+        std::fs::create_dir_all(&dir).expect("the mount point is created");
+        let Some(disk) = or_skip(ThrottledDisk::mount(&dir, 1 << 30, 400 << 20)) else { return };
+        cluster.node_mut(id).wrapper = disk.command_prefix();
+        disks.push(disk);
+    }
+    let disk = &disks[BUSY as usize - 1];
+    cluster.start_all_fresh();
+    let topic = cluster.register_led_by(&["replicas=1", "rotate=never"], |leader| leader == BUSY);
+    // Throttle first, so that the backlog remains even if the kernel starts to write it early.
+    disk.set_speed(10 << 20).expect("the disk is throttled");
+    let mut client = cluster.client(BUSY);
+    (0..60).for_each(|_| client.put(&topic, &vec![7; 1 << 20]).expect("is stored"));
+
+    // The kernel submits the whole backlog, as it does when it reclaims memory, and Raft's writes queue behind that.
+    let mut sync = Command::new("sync").arg("--file-system").arg(disk.path()).spawn().expect("sync starts");
+    let mut topics = 0;
+    let mut was_slow = false;
+    eventually("the backlog is written", || {
+        topics += 1;
+        let _ = cluster.client(1).call_raw(format!("REGISTER other{topics} replicas=1").as_bytes());
+        was_slow |= cluster.node(BUSY).admin_get("/status.json").is_some_and(|(_, page)| page.contains("disk_slow"));
+        sync.try_wait().expect("sync runs")
+    });
+
+    assert!(was_slow, "no write has waited for a second");
+    assert!(!cluster.node(BUSY).log().contains("the disk is stalled"));
+    // Dropping a disk waits until no process uses it.
+    cluster.ids().into_iter().for_each(|id| cluster.node_mut(id).kill());
 }
 
 /// No other node could recover that segment, so the partition would be down for as long as the disk is.

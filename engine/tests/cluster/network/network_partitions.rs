@@ -52,13 +52,16 @@ fn one_end_of_a_broken_link_is_excluded_until_the_link_works() {
     let leader = cluster.leader(controller, &topic);
     let follower = cluster.other_than(&[controller, leader]);
     network.cut(leader, follower);
-    let problems = wait_for_verdict(cluster.node(controller), 4, &["node_excluded", "partitions_under_replicated"]);
-    let excluded = problems[0]["node_id"].as_u64().expect("a node is named");
-    let readiness = || cluster.node(excluded).admin_get("/readyz").unwrap_or_default();
-    eventually("the node knows why it is not ready", || readiness().1.contains("is excluded"));
-    // The other end may have to forward this.
-    let other = cluster.other_than(&[controller, excluded]);
-    eventually("the record is stored", || cluster.client(other).put(&topic, b"x").is_ok());
+    // The first report blames the end that was not reached. When that end reports too, the voters may choose the other
+    // one, so the test must not rely on the first verdict.
+    eventually("the excluded end knows why it is not ready, and the other end stores a record", || {
+        let problems = wait_for_verdict(cluster.node(controller), 4, &["node_excluded", "partitions_under_replicated"]);
+        let excluded = problems[0]["node_id"].as_u64().expect("a node is named");
+        let (_, readiness) = cluster.node(excluded).admin_get("/readyz").unwrap_or_default();
+        // The other end may have to forward this.
+        let other = cluster.other_than(&[controller, excluded]);
+        readiness.contains("is excluded") && cluster.client(other).put(&topic, b"x").is_ok()
+    });
     network.heal();
     wait_for_verdict(cluster.node(controller), 0, &[]);
 }

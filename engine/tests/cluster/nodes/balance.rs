@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::frames::{alter_request, call};
 
+use crate::support::kafka_client::{KafkaClient, configure, connect};
 use crate::support::load::Load;
 use crate::support::under_load::UnderLoad;
 
@@ -128,4 +130,45 @@ fn six_nodes_in_three_racks_survive_the_loss_of_a_rack_under_load() {
     let cluster = under_load.verify_and_keep();
     eventually("every segment is spread over the racks again", || exposed(&cluster) == 0);
     assert_eq!(cluster.reported_loss("t"), None);
+}
+
+#[test]
+fn leaders_leave_their_preferred_rack_only_for_a_failure() {
+    const RACKS: &str = "walrus.leader.racks";
+    let rack_of = |id: u64| ["a", "b", "c"][(id as usize - 1) / 2];
+    let mut cluster = Cluster::prepare_here(6, &[FAST[0], FAST[1], "--topic-default", "walrus.leader.racks=a"]);
+    for id in cluster.ids() {
+        cluster.node_mut(id).flags.push(format!("--rack={}", rack_of(id)));
+    }
+    cluster.start_all_fresh();
+    cluster.ids().into_iter().for_each(|id| cluster.node(id).wait_ready());
+    cluster.register("t", &["partitions=6"]);
+    let partitions: Vec<String> = (0..6).map(|index| format!("t/{index}")).collect();
+    let led = |cluster: &Cluster| {
+        let leaders: Vec<u64> = partitions.iter().map(|partition| cluster.leader(1, partition)).collect();
+        [1, 2, 3, 4, 5, 6].map(|id| leaders.iter().filter(|leader| **leader == id).count())
+    };
+    eventually("the cluster's default applies", || led(&cluster) == [3, 3, 0, 0, 0, 0]);
+
+    let mut stream = connect(&cluster.node(1).client_address()).expect("connects");
+    let refused =
+        call(&mut stream, &alter_request("t", RACKS, Some("b,d")), 0).expect("is answered").responses.remove(0);
+    let message = refused.error_message.expect("it is refused");
+    assert!(message.ends_with("no node is in rack `d`; the racks are a, b, c"), "{message}");
+
+    let load = Load::put_to_each(cluster.addresses()[..2].to_vec(), partitions.clone());
+    configure(&cluster, "t", &[(RACKS, "b,c")]);
+    eventually("the topic's own value wins", || led(&cluster) == [0, 0, 3, 3, 0, 0]);
+    cluster.node_mut(3).kill();
+    eventually("the rack's other node takes over", || led(&cluster) == [0, 0, 0, 6, 0, 0]);
+    cluster.node_mut(4).stop();
+    eventually("the second rack takes over", || led(&cluster) == [0, 0, 0, 0, 3, 3]);
+    [3, 4].into_iter().for_each(|id| cluster.start_node(id));
+    eventually("the leaders return", || led(&cluster) == [0, 0, 3, 3, 0, 0]);
+    load.finish_each().into_iter().for_each(|(partition, history)| cluster.verify(&partition, history));
+
+    let mut client = KafkaClient::new(cluster.addresses(), "t");
+    for group in ["g", "h", "i", "j"] {
+        eventually("the coordinator is in the default rack", || client.coordinator(group).map(rack_of) == Some("a"));
+    }
 }

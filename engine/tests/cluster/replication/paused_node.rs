@@ -35,7 +35,10 @@ fn writes_are_not_blocked_by_a_reader_that_waits_for_a_paused_node() {
             put(&mut writer, RECORDS);
             longest = longest.max(asked.elapsed());
         }
-        assert!(!reading.is_finished(), "the reader should be blocked on the paused node");
+        // The reader gives up once the node counts as unreachable, which takes about as long as the loop.
+        if reading.is_finished() {
+            assert!(reading.join().unwrap().is_err(), "the reader did not need the paused node");
+        }
         assert!(longest < MAX_LATENCY, "writes were blocked for {longest:?}");
         cluster.node(holder).resume();
     });

@@ -125,3 +125,37 @@ fn a_record_of_50_mb_is_replicated_repaired_and_fetched() {
     assert_eq!(eventually("the record is fetched", || client.fetch(0)), 1);
     assert!(read_all(&cluster, 3, "t") == [value]);
 }
+
+/// The segment takes many fetches, and its records differ in size, so that no request could guess where it begins.
+#[test]
+#[cfg(target_os = "linux")]
+fn a_large_segment_is_copied_from_the_replica_in_the_same_rack() {
+    const RECORDS: usize = 60;
+    let mut cluster = Cluster::prepare_here(3, &["--max-segment-entries", "60", "--balance-delay-ms", "1h"]);
+    for (node, rack) in [(1, "far"), (2, "near"), (3, "near")] {
+        cluster.node_mut(node).flags.extend(["--rack".to_owned(), rack.to_owned()]);
+    }
+    cluster.start_all_fresh();
+    // The leader is the first of the replicas.
+    let topic = cluster.register_led_by(&[], |leader| leader == 1);
+    let mut ack_log = AckLog::default();
+    let mut client = cluster.client(1);
+    while ack_log.acknowledged.len() <= RECORDS {
+        let number = ack_log.acknowledged.len() + ack_log.unknown.len();
+        ack_log.put(&mut client, &topic, format!("{number} {}", "x".repeat(number % 5 * 100_000)).as_bytes());
+    }
+    cluster.wait_fully_replicated(1);
+    cluster.node(2).wait_ready();
+
+    let read_by_near_node = |cluster: &Cluster| -> usize {
+        let counters = std::fs::read_to_string(format!("/proc/{}/io", cluster.node(2).pid())).unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+    };
+    let before = read_by_near_node(&cluster);
+    cluster.replace_disk(3);
+    cluster.wait_fully_replicated(3);
+
+    let written: usize = ack_log.acknowledged.iter().map(Vec::len).sum();
+    assert!(read_by_near_node(&cluster) - before > written / 2, "the copy has come from the other rack");
+    ack_log.check(&read_all(&cluster, 3, &topic));
+}

@@ -11,6 +11,8 @@ use crate::support::rng::Rng;
 const ONE_BY_ONE: u64 = 12;
 /// On average, one incident in this many is a membership change.
 const MEMBERS_CHANGE: u64 = 8;
+/// On average, one incident in this many happens while the links are full.
+const LINKS_FULL: u64 = 4;
 /// The cluster never has fewer members than a partition has replicas.
 const MEMBERS_MIN: usize = 3;
 
@@ -79,6 +81,11 @@ impl Plan {
     /// Returns the member that is under pressure from now until the end of the next incident, if there is one.
     pub fn draw_pressure(&mut self) -> Option<u64> {
         (self.rng.below(2) == 0).then(|| self.rng.one_of(&self.members))
+    }
+
+    /// Returns true if the links between the zones are full from now until the end of the next incident.
+    pub fn draw_full_links(&mut self) -> bool {
+        self.rng.below(LINKS_FULL) == 0
     }
 
     fn change_members(&mut self) -> Incident {

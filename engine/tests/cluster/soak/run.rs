@@ -14,6 +14,8 @@ use walrus_testkit::transactions::rack_of;
 
 use super::incident;
 use super::jobs::Jobs;
+use super::links::{Flood, FullLinks, Links};
+use super::mechanisms::Mechanisms;
 use super::mirror::Mirror;
 use super::plan::Plan;
 use super::pressure::Ballast;
@@ -44,8 +46,10 @@ const PROGRESS_RECORDS: u64 = 200;
 const RESUME_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time without acknowledged writes while a quorum is available.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// A run of this length must have moved a partition for pressure. Otherwise it has not tested placement.
-const MOVES_EXPECTED_AFTER: Duration = Duration::from_secs(10 * 60);
+/// The same on full links. A follower lags there, and must first catch up if the quorum comes to need it.
+const PAUSE_MAX_ON_FULL_LINKS: Duration = Duration::from_secs(15);
+/// A run of this length must have used every one of the [`Mechanisms`]. A shorter one can miss some by chance.
+const ALL_USED_AFTER: Duration = Duration::from_secs(10 * 60);
 /// Maximum number of violations printed per topic.
 const SHOWN: usize = 5;
 
@@ -68,13 +72,12 @@ impl Options {
 #[derive(Default)]
 struct Report {
     incidents: u64,
-    /// Moves of partitions away from a node under pressure.
-    moves: u64,
+    mechanisms: Mechanisms,
     acked: usize,
     lost: usize,
-    /// The longest time without an acknowledgement while a quorum was available.
-    longest_pause: Duration,
-    longest_pause_in: String,
+    /// The longest time without an acknowledgement while a quorum was available, and its description. The second is
+    /// that on full links.
+    longest_pauses: [(Duration, String); 2],
     /// Resource usage by node, after the first set of topics and after the latest one.
     usage: [BTreeMap<u64, ResourceUsage>; 2],
     violations: Vec<String>,
@@ -98,11 +101,15 @@ pub fn run(options: &Options) {
         options.seed,
         report.violations
     );
-    assert!(report.moves > 0 || options.duration < MOVES_EXPECTED_AFTER, "no partition moved for pressure");
+    if options.duration >= ALL_USED_AFTER {
+        let unused = report.mechanisms.unused();
+        assert!(unused.is_empty(), "the run has not tested all that it should: there were no {}", unused.join(", no "));
+    }
 }
 
 /// Runs the main loop. Returns `None` without the required privileges or an S3 server.
 fn soak(options: &Options, network: &Network, started: Instant, report: &mut Report) -> Option<()> {
+    let mut links = Links::create(network)?;
     let store = Seaweed::start(&network.own_host())?;
     store.create_bucket();
     let mut cluster = start(network, &store)?;
@@ -113,12 +120,15 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
     // quorum.
     let mut repairing = false;
     for number in 1.. {
+        links.draw_round_trip(&mut rng);
         let topics = Topics::start(&cluster, number, &mut rng, options.durability);
         let jobs = Jobs::start(&cluster, number);
         let mirror = Mirror::start(&cluster, number);
+        let mut flood = Flood::create(&cluster, number, topics.durability);
         let (since, mut bad, mut may_lose) = (Instant::now(), Vec::new(), false);
         while since.elapsed() < TOPIC_LIFETIME {
             let pressed = plan.draw_pressure();
+            let has_full_links = plan.draw_full_links();
             let ballast = pressed.map(|node| Ballast::place(&cluster, node));
             let (delay, incident) = plan.draw();
             sleep(delay);
@@ -127,24 +137,37 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
                 // A node may lose data only while all segments are fully replicated.
                 cluster.wait_fully_replicated(cluster.running()[0]);
             }
+            // Only now, because the flood would leave repair too little of the links, and its followers lag by design.
+            let full_links = has_full_links.then(|| report.fill_links(&cluster, &links, &flood));
             repairing = repairing && cluster.node(cluster.running()[0]).under_replicated() != Some(0);
             let quorum = incident.leaves_quorum() && !repairing;
             may_lose |= topics.durability == Durability::PageCache && incident.lossy() > 1;
             print!("{:>5} s  {incident}", started.elapsed().as_secs());
             pressed.inspect(|node| print!(", with node {node} under pressure"));
+            if has_full_links {
+                print!(", on full links");
+            }
+            // A node that the incident restarts forgets its counters.
+            report.mechanisms.count(&cluster);
             let begin = now();
             incident::inject(&incident, &mut cluster, network);
             report.wait_for_recovery(&mut cluster, &topics);
-            report.moves += ballast.map_or(0, |ballast| ballast.remove(&cluster));
+            drop(ballast);
+            if let Some(full_links) = full_links {
+                report.mechanisms.full_links += u64::from(full_links.finish(&mut flood));
+            }
             repairing |= incident.lossy() > 0;
-            bad.push(FaultWindow { when: begin..now(), what: incident.to_string(), quorum });
+            bad.push(FaultWindow { when: begin..now(), what: incident.to_string(), quorum, has_full_links });
         }
         cluster.wait_fully_replicated(cluster.running()[0]);
         report.verify_all(&cluster, topics, &bad, may_lose);
+        report.verify(&cluster, &flood.topic, flood.history, may_lose);
+        delete(&cluster, &flood.topic);
         jobs.finish(&cluster).into_iter().take(SHOWN).for_each(|violation| report.add_violation(violation));
         let (copy, history) = mirror.finish(&cluster);
         report.verify(&cluster, &copy, history, false);
         delete(&cluster, &copy);
+        report.mechanisms.count(&cluster);
         report.check_resources(&cluster);
         if started.elapsed() >= options.duration {
             break;
@@ -193,6 +216,20 @@ impl Report {
         self.violations.push(what);
     }
 
+    /// Fills the links of a healthy cluster, which must not take that for a failure.
+    fn fill_links<'a>(&mut self, cluster: &Cluster, links: &'a Links, flood: &Flood) -> FullLinks<'a> {
+        self.mechanisms.count(cluster);
+        let failovers_before = self.mechanisms.failovers();
+        let full_links = links.fill(cluster, flood);
+
+        self.mechanisms.count(cluster);
+        let failovers = self.mechanisms.failovers() - failovers_before;
+        if failovers > 0 {
+            self.add_violation(format!("{failovers} partitions failed over, although the links were only full"));
+        }
+        full_links
+    }
+
     /// Waits until writes resume and all members are healthy.
     fn wait_for_recovery(&mut self, cluster: &mut Cluster, topics: &Topics) {
         let (over, wanted) = (Instant::now(), topics.acked() + PROGRESS_RECORDS);
@@ -209,20 +246,19 @@ impl Report {
     /// Verifies and deletes the topics.
     fn verify_all(&mut self, cluster: &Cluster, topics: Topics, bad: &[FaultWindow], may_lose: bool) {
         let histories = topics.finish();
-        let pauses = histories.iter().map(|(_, history)| longest_pause(history, bad));
-        let (pause, what) = pauses.max().unwrap_or_default();
-        println!(
-            "  longest time without an acknowledgement while there was a quorum: {} ms ({what})",
-            pause.as_millis()
-        );
-        if pause > PAUSE_MAX {
-            self.add_violation(format!(
-                "a topic accepted no writes for {} ms despite a quorum: {what}",
-                pause.as_millis()
-            ));
-        }
-        if pause > self.longest_pause {
-            (self.longest_pause, self.longest_pause_in) = (pause, what.to_owned());
+        for (is_on_full_links, pause_max) in [(false, PAUSE_MAX), (true, PAUSE_MAX_ON_FULL_LINKS)] {
+            let pauses = histories.iter().map(|(_, history)| longest_pause(history, bad, is_on_full_links));
+            let (pause, what) = pauses.max().unwrap_or_default();
+            let links = if is_on_full_links { " on full links" } else { "" };
+            let text = format!("{} ms{links} ({what})", pause.as_millis());
+            println!("  longest time without an acknowledgement while there was a quorum: {text}");
+            if pause > pause_max {
+                self.add_violation(format!("a topic accepted no writes despite a quorum for {text}"));
+            }
+            let longest = &mut self.longest_pauses[usize::from(is_on_full_links)];
+            if pause >= longest.0 {
+                *longest = (pause, text);
+            }
         }
         for (topic, history) in histories {
             self.verify(cluster, &topic, history, may_lose);
@@ -268,13 +304,12 @@ impl Report {
             each.collect::<Vec<_>>().join(" ")
         };
         let (memory, descriptors) = (grown(|usage| usage.mib), grown(|usage| usage.descriptors));
-        let Report { incidents, moves, acked, lost, longest_pause_in, .. } = self;
-        let pause = self.longest_pause.as_millis();
+        let Report { incidents, mechanisms, acked, lost, .. } = self;
+        let [(_, pause), (_, pause_on_full_links)] = &self.longest_pauses;
         let violations = self.violations.first().map_or(String::new(), |first| format!(", first violation: {first}"));
         format!(
-            "faults {incidents}, moves for pressure {moves}, acknowledged records {acked}, lost {lost}, longest time \
-             without writes {pause} ms ({longest_pause_in}), memory in MiB {memory}, descriptors \
-             {descriptors}{violations}"
+            "faults {incidents}, acknowledged records {acked}, lost {lost}, longest time without writes {pause} and \
+             {pause_on_full_links}, {mechanisms}, memory in MiB {memory}, descriptors {descriptors}{violations}"
         )
     }
 }

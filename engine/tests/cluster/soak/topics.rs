@@ -43,6 +43,7 @@ pub struct FaultWindow {
     pub what: String,
     /// True if a quorum remained available.
     pub quorum: bool,
+    pub has_full_links: bool,
 }
 
 impl Topics {
@@ -93,8 +94,9 @@ pub fn delete(cluster: &Cluster, topic: &str) {
 }
 
 /// Returns the longest time without an acknowledgement while a quorum was available, and the incident at that time. The
-/// last request counts as an end point, so that a topic that never recovers is detected.
-pub fn longest_pause<'a>(history: &History, bad: &'a [FaultWindow]) -> (Duration, &'a str) {
+/// last request counts as an end point, so that a topic that never recovers is detected. Considers either the pauses that
+/// overlap an incident on full links, or all others.
+pub fn longest_pause<'a>(history: &History, bad: &'a [FaultWindow], is_on_full_links: bool) -> (Duration, &'a str) {
     let acked = history.sent.iter().filter(|sent| matches!(sent.outcome, Outcome::Acked(_)));
     let asked = history.sent.iter().map(|sent| sent.sent_at);
     let mut times: Vec<Nanos> =
@@ -102,13 +104,16 @@ pub fn longest_pause<'a>(history: &History, bad: &'a [FaultWindow]) -> (Duration
     times.sort_unstable();
     let pause = |pair: &[Nanos]| {
         let mut meanwhile = bad.iter().filter(|bad| bad.when.start < pair[1] && pair[0] < bad.when.end);
+        if meanwhile.clone().any(|bad| bad.has_full_links) != is_on_full_links {
+            return None;
+        }
         // Writes are impossible without a quorum, so count only from the end of such an incident.
         let ends = meanwhile.clone().filter(|bad| !bad.quorum).map(|bad| bad.when.end);
         let from = ends.fold(pair[0], Nanos::max);
         let what = meanwhile.next().map_or("no fault", |bad| &*bad.what);
-        (Duration::from_nanos(pair[1].saturating_sub(from)), what)
+        Some((Duration::from_nanos(pair[1].saturating_sub(from)), what))
     };
-    times.windows(2).map(pause).max().unwrap_or((Duration::ZERO, "no requests"))
+    times.windows(2).filter_map(pause).max().unwrap_or((Duration::ZERO, "no requests"))
 }
 
 #[test]
@@ -122,8 +127,12 @@ fn a_topic_that_never_recovers_has_a_long_pause() {
         outcome: if second <= 5 { Outcome::Acked(None) } else { Outcome::Rejected },
     };
     let history = History { sent: (1..=60).map(sent).collect(), ..History::default() };
-    assert_eq!(longest_pause(&history, &[]).0, Duration::from_secs(55));
-    let bad = |quorum| [FaultWindow { when: 5 * SECOND..50 * SECOND, what: "a fault".into(), quorum }];
-    assert_eq!(longest_pause(&history, &bad(true)), (Duration::from_secs(55), "a fault"));
-    assert_eq!(longest_pause(&history, &bad(false)), (Duration::from_secs(10), "a fault"));
+    assert_eq!(longest_pause(&history, &[], false).0, Duration::from_secs(55));
+    let bad = |quorum, has_full_links| {
+        [FaultWindow { when: 5 * SECOND..50 * SECOND, what: "a fault".into(), quorum, has_full_links }]
+    };
+    assert_eq!(longest_pause(&history, &bad(true, false), false), (Duration::from_secs(55), "a fault"));
+    assert_eq!(longest_pause(&history, &bad(false, false), false), (Duration::from_secs(10), "a fault"));
+    assert_eq!(longest_pause(&history, &bad(true, true), true), (Duration::from_secs(55), "a fault"));
+    assert_eq!(longest_pause(&history, &bad(true, true), false), (Duration::from_secs(1), "no fault"));
 }

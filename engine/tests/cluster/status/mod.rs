@@ -1,5 +1,6 @@
 //! What the cluster reports about its nodes and replicas.
 
+mod causes;
 mod console;
 mod dead_node;
 mod lag;

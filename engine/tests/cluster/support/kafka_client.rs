@@ -13,7 +13,7 @@ use kafka_protocol::protocol::StrBytes;
 use kafka_protocol::records::RecordBatchDecoder;
 use walrus_testkit::cluster::Cluster;
 pub use walrus_testkit::frames::call;
-use walrus_testkit::frames::{alter_request, name, produce_request};
+use walrus_testkit::frames::{API_VERSIONS_VERSION, alter_request, as_known_client, name, produce_request};
 use walrus_testkit::route::{Route, Target};
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
@@ -25,6 +25,13 @@ pub fn connect(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address.parse().map_err(io::Error::other)?, CONNECT_TIMEOUT)?;
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Like [`connect`], for a client that gets hints and referrals instead of being served at its old route.
+pub fn connect_as_known_client(address: &str) -> io::Result<TcpStream> {
+    let mut stream = connect(address)?;
+    call(&mut stream, &as_known_client(), API_VERSIONS_VERSION)?;
     Ok(stream)
 }
 

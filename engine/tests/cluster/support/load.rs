@@ -83,7 +83,7 @@ impl Load {
         let mut load = Self::put_as(timing, nodes, vec![topic.to_owned()]);
         let Load { shared, threads } = &mut load;
         threads.push(spawn(shared, |shared| AppendProducer::new(shared).run()));
-        threads.push(spawn(shared, produce_idempotently));
+        threads.push(spawn(shared, |shared| produce_idempotently(shared, APPEND_RECORDS)));
         for index in 0..2 {
             threads.push(spawn(shared, move |shared| read_by_offset(shared, index)));
         }
@@ -98,6 +98,21 @@ impl Load {
 
     /// Like [`Load::put_to_each`], with custom timing.
     pub fn put_as(timing: ProducerTiming, nodes: Vec<(u64, String)>, topics: Vec<String>) -> Self {
+        let mut load = Self::without_clients(timing, nodes, topics);
+        for node in 0..load.shared.nodes.len() {
+            load.threads.push(spawn(&load.shared, move |shared| PutProducer::new(shared, node).run()));
+        }
+        load
+    }
+
+    /// Starts only an idempotent Kafka producer, with batches of `records` records. A record has about 160 bytes.
+    pub fn produce_batches(nodes: Vec<(u64, String)>, topic: &str, records: u64) -> Self {
+        let mut load = Self::without_clients(DEFAULT_TIMING, nodes, vec![topic.to_owned()]);
+        load.threads.push(spawn(&load.shared, move |shared| produce_idempotently(shared, records)));
+        load
+    }
+
+    fn without_clients(timing: ProducerTiming, nodes: Vec<(u64, String)>, topics: Vec<String>) -> Self {
         let producers = nodes.len();
         let shared = Arc::new(Shared {
             topics,
@@ -108,9 +123,7 @@ impl Load {
             first_producer: NEXT_PRODUCER.fetch_add(producers as u32 + 2, Ordering::Relaxed),
             timing,
         });
-        let putting = |node| spawn(&shared, move |shared| PutProducer::new(shared, node).run());
-        let threads = (0..producers).map(putting).collect();
-        Load { shared, threads }
+        Load { shared, threads: Vec::new() }
     }
 
     /// Returns the number of records acknowledged so far.
@@ -361,16 +374,16 @@ impl<'a> AppendProducer<'a> {
     }
 }
 
-/// Runs an idempotent Kafka producer.
-fn produce_idempotently(shared: &Shared) -> History {
+/// Runs an idempotent Kafka producer with batches of `records` records.
+fn produce_idempotently(shared: &Shared, records: u64) -> History {
     /// `NOT_ENOUGH_REPLICAS` and `NOT_ENOUGH_REPLICAS_AFTER_APPEND`, which Kafka clients also retry.
     const TOO_FEW_REPLICAS: &[i16] = &[19, 20];
     let environment = Blocking::new(shared.nodes.clone(), REPLY_TIMEOUT, Arc::clone(&shared.stop));
     let mut producer =
         Producer::new(environment, shared.first_producer + shared.nodes.len() as u32 + 1, TOO_FEW_REPLICAS);
     let history = RefCell::default();
-    while !shared.stopped() && block_on(producer.write(shared.topic(), APPEND_RECORDS, &history)).is_some() {
-        shared.acked.fetch_add(APPEND_RECORDS, Ordering::Relaxed);
+    while !shared.stopped() && block_on(producer.write(shared.topic(), records, &history)).is_some() {
+        shared.acked.fetch_add(records, Ordering::Relaxed);
         std::thread::sleep(PACE);
     }
     history.into_inner()

@@ -34,7 +34,7 @@ impl Seaweed {
             skipped("SeaweedFS is not installed; run scripts/install-seaweedfs.sh");
             return None;
         };
-        // The server names its sockets in /tmp after its ports alone. If a server on another address had the same port,
+        // Version 4.18 names its sockets in /tmp after its ports alone. If a server on another address had one of them,
         // this one would create its volumes there, and lose its writes. So take ports that are free on all addresses.
         let sockets = [(); 8].map(|()| TcpSocket::new_v4().expect("a socket"));
         sockets.iter().for_each(|socket| socket.bind((Ipv4Addr::UNSPECIFIED, 0).into()).expect("a port is free"));

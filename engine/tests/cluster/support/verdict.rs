@@ -26,6 +26,11 @@ pub fn admin_json(node: &Node, path: &str) -> Value {
 /// Returns the sum of the series whose lines begin with `start`.
 pub fn metric(node: &Node, start: &str) -> f64 {
     let (_, scrape) = node.admin_get("/metrics").unwrap_or_default();
+    sum_of_series(&scrape, start)
+}
+
+/// Like [`metric`], in the text of one scrape.
+pub fn sum_of_series(scrape: &str, start: &str) -> f64 {
     let series = scrape.lines().filter(|line| line.starts_with(start));
     series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
 }

@@ -234,13 +234,15 @@ impl Logs {
         let partitions = self.partitions();
         let mut served = BTreeMap::new();
         while let Some(first) = (0..partitions.len()).find(|index| !served.contains_key(index)) {
-            eventually(&format!("partition {first} can be read"), || {
+            // Any progress restarts the timeout, because one pass over all partitions takes long on a busy machine.
+            let served_before = served.len();
+            eventually(&format!("partition {first} or a later one can be read"), || {
                 for (index, partition) in partitions.iter().enumerate() {
                     if !served.contains_key(&index) {
                         served.extend(self.try_read(index, partition).map(|offsets| (index, offsets)));
                     }
                 }
-                served.contains_key(&first)
+                served.len() > served_before
             });
         }
         served.into_values().collect()

@@ -1,5 +1,6 @@
 //! Tests of `walrus-lifecycle`.
 
+mod balancer;
 mod offload;
 mod reconciler;
 mod reconfigure;

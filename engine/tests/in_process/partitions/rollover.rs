@@ -1,7 +1,14 @@
 //! Tests of `walrus_partitions::rollover`.
 
+use std::sync::Arc;
+use std::thread;
+
+use tempfile::TempDir;
+use walrus_common::platform::Platform;
 use walrus_common::types::TopicSettings;
+use walrus_partitions::partition::AppendState;
 use walrus_partitions::rollover::close;
+use walrus_store::disk::faulty::{Fault, FaultDisk};
 
 use crate::nodes::{RECORDS, Running, eventually};
 
@@ -35,4 +42,31 @@ fn a_late_close_does_not_freeze_the_cursors_of_the_next_segment() {
     });
     node.runtime.block_on(close(node.log(), &partition, &first)).expect("is closed");
     assert!(partition.chain().cursors_here);
+}
+
+#[test]
+fn a_segment_whose_write_fails_during_its_rollover_is_recovered() {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
+    let disks = [(); 3].map(|()| Arc::new(FaultDisk::default()));
+    let platforms = disks.clone().map(|disk| Platform { disk, ..Platform::default() });
+    let nodes = Running::start_cluster_on(&platforms, &dirs.each_ref().map(TempDir::path));
+    let settings = TopicSettings { replicas: Some(3), segment_entries: Some(1), ..TopicSettings::default() };
+    nodes[0].client().register("t", settings).expect("is registered");
+    let led_by = |node: usize| Some((node, nodes[node].log().partitions().get("t").filter(|it| it.is_led_here())?));
+    let (leader, partition) = eventually("a node leads", || (0..nodes.len()).find_map(led_by));
+    let segment = partition.chain().last().segment.clone().expect("is open");
+
+    // The record fills the segment, so the rollover waits for it before its write has failed.
+    disks[leader].set(Fault::Hang);
+    let mut client = nodes[leader].client();
+    let write = thread::spawn(move || client.put("t", b"has no space"));
+    eventually("the rollover waits for the record", || {
+        matches!(partition.chain().writing, AppendState::RollingOver).then_some(())
+    });
+    disks[leader].set(Fault::Full);
+    eventually("the write fails", || segment.failure());
+    disks[leader].set(Fault::None);
+
+    eventually("the next segment is open", || (partition.chain().last().number > 1).then_some(()));
+    let _ = write.join().expect("no panic");
 }

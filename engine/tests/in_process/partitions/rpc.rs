@@ -6,6 +6,7 @@ use bytes::Bytes;
 use walrus_common::types::{Durability, Epoch, NodeId, TopicSettings};
 use walrus_partitions::replication::messages::Spec;
 use walrus_partitions::rpc::messages::{FenceReply, ReplicaRequest, ReplicaResponse};
+use walrus_partitions::rpc::read_ahead::ReadAhead;
 use walrus_partitions::rpc::{answer, call};
 use walrus_store::{Certainty, SegmentSpec, Store, StoreConfig};
 
@@ -62,4 +63,29 @@ fn the_successor_of_a_recovered_segment_does_not_start_out_suspect() {
         .expect("opens");
     let standing = store.fence(&[(next, Epoch(9))]).expect("is fenced").remove(0).expect("is the newest");
     assert_eq!(standing.certainty, Certainty::Exact);
+}
+
+#[test]
+fn reads_that_are_in_flight_together_return_consecutive_batches() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let node = Running::start(1, dir.path(), &[]);
+    let mut client = node.client();
+    let settings = TopicSettings { segment_entries: Some(100), ..TopicSettings::default() };
+    client.register("t", settings).expect("is registered");
+    (0..20).for_each(|_| client.put("t", b"record").expect("is stored"));
+    let log = node.log();
+    let last = log.partitions().get("t").expect("is there").chain().last().segment.clone().expect("is led here");
+
+    // Each response has one batch.
+    let mut ahead = ReadAhead::new(NodeId(1), Spec::from(*last.spec()), 1);
+    let mut read = |from, requests| {
+        let end_index = node.runtime.block_on(ahead.read(log, from, requests)).map(|(_, end_index)| end_index);
+        (end_index, ahead.is_active())
+    };
+    (0..8).for_each(|from| assert_eq!(read(from, 4), (Some(from + 1), true)));
+    assert_eq!([8, 9, 10].map(|from| read(from, 1)), [(Some(9), true), (Some(10), true), (Some(11), false)]);
+
+    assert_eq!(read(15, 4), (Some(16), true), "the pooled connection forgets its position");
+    assert_eq!(read(2, 4), (Some(3), true), "the responses in flight are dropped");
+    assert_eq!(read(20, 4), (None, false), "the source has no more");
 }

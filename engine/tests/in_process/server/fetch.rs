@@ -11,6 +11,7 @@ use walrus_server::kafka::fetch::Fetch;
 use walrus_server::kafka::fetch::find::Finder;
 use walrus_server::kafka::fetch::state::FetchState;
 use walrus_server::kafka::messages::records::{FetchPartition, FetchRequest, FetchTopic};
+use walrus_server::kafka::old_routes::OldRoutes;
 use walrus_server::kafka::wire;
 use walrus_server::reply_memory::ReplyMemory;
 
@@ -44,12 +45,15 @@ fn read_partitions(node: &Running, state: &mut FetchState) -> Vec<(i32, Code)> {
         broker: node.broker(),
         state,
         finder: Finder::new(node.broker(), Session::open(), false),
+        max_wait: Duration::ZERO,
         deadline: Instant::now(),
         min_bytes: 1,
         max_bytes: 1000,
         isolation: Isolation::ReadUncommitted,
         zero_copy: false,
         reader: Reader::KafkaConsumer,
+        old_routes: OldRoutes::Rejected,
+        reports: None,
         referable: None,
         replies: node.broker().memory.replies.share(None),
         memory: ReplyMemory::default(),

@@ -9,6 +9,7 @@ use walrus_server::kafka::errors::Code;
 use walrus_server::kafka::fetch::ROLLOVER_TIMEOUT;
 use walrus_server::kafka::fetch::read::{Position, read};
 use walrus_server::kafka::leader_wait::LeaderWait;
+use walrus_server::kafka::old_routes::OldRoutes;
 
 use crate::nodes::{RECORDS, Running, eventually};
 
@@ -30,7 +31,7 @@ fn only_the_leader_serves_consumers_even_from_a_sealed_segment() {
         for offset in [0, end - 1] {
             let wanted = Position { offset, max_bytes: 1, isolation };
             let fetch = |at: usize| {
-                let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
+                let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1, OldRoutes::Rejected);
                 let reading = read(
                     nodes[at].broker(),
                     &partitions[at],
@@ -64,7 +65,7 @@ fn a_fetch_outwaits_a_slow_rollover_but_not_a_stuck_one() {
     {
         partition.set_append_state(AppendState::RollingOver);
         // The usual wait for a leader is already over.
-        let leader_wait = LeaderWait::new(Duration::ZERO, 2);
+        let leader_wait = LeaderWait::new(Duration::ZERO, 2, OldRoutes::Rejected);
         let reading = read(node.broker(), &partition, wanted, Some(1), leader_wait, false, Reader::KafkaConsumer);
         let ending = async { partition.set_append_state(afterwards) };
         let (found, ()) = node.runtime.block_on(async { tokio::join!(biased; reading, ending) });
@@ -93,7 +94,7 @@ fn a_leader_serves_consumers_while_its_recovery_waits_for_replicas() {
 
     let wanted = Position { offset: 0, max_bytes: 1, isolation: Isolation::ReadUncommitted };
     let fetch = || {
-        let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1);
+        let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, 1, OldRoutes::Rejected);
         leader.runtime.block_on(read(
             leader.broker(),
             &partition,

@@ -38,7 +38,7 @@ fn a_write_that_waits_for_a_stalled_disk_is_returned_once_the_lease_is_lost() {
             .then_some(())
         });
         let sender = Sender::default();
-        let mut appending = std::pin::pin!(append(node.broker(), &sender, 0, &group, None));
+        let mut appending = std::pin::pin!(append(node.broker(), &sender, 0, &group));
         assert!(tokio::time::timeout(Duration::ZERO, &mut appending).await.is_err(), "the write must wait");
         node.context().lease.revoke();
         let appended = tokio::time::timeout(REPLY_TIMEOUT, appending).await.expect("the wait ends");

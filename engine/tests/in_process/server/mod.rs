@@ -7,5 +7,6 @@ mod forwarded_appends;
 mod gate;
 mod leaders;
 mod lookup;
+mod old_routes;
 mod share_session;
 mod text_requests;

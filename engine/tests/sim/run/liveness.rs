@@ -53,6 +53,10 @@ impl Run {
         }
 
         let mut rng = Rng::new(plan.seed);
+        if plan.has_full_links {
+            self.check_full_links(&mut rng)?;
+            return self.watch_clients(&mut [], &changes, Duration::from_secs(1), PAUSE_MAX_AFTER_FAULTS);
+        }
         if let Some(fsync_ms) = plan.slow_fsync_ms {
             self.watch_clients(&mut [], &changes, Duration::ZERO, PAUSE_MAX_AFTER_FAULTS)?;
             let longest = self.check_slow_majority(fsync_ms, &mut rng)?;

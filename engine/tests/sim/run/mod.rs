@@ -1,5 +1,6 @@
 //! Runs one seed, from bootstrapping the cluster to the final check.
 
+mod full_links;
 mod liveness;
 mod panics;
 mod slow_majority;
@@ -34,6 +35,7 @@ use crate::latecomers::Latecomers;
 use crate::load::{self, Shared, Topic};
 use crate::plan::Plan;
 use crate::transactions::{self, Clients, Queue};
+use crate::uses::Uses;
 
 const TICK: Duration = Duration::from_millis(2);
 /// Timeout for the cluster to form.
@@ -61,8 +63,6 @@ const STALL_MAX: Duration = Duration::from_secs(2);
 const WRITE_QUORUM: usize = 2;
 /// Number of trace lines that are printed after a violation.
 const NOTES_SHOWN: usize = 80;
-/// Part of the result of a seed in which such moves took place.
-pub const MOVES_FOR_PRESSURE: &str = "moves for pressure";
 
 /// Returns true if the nodes report wrong pressures in this seed.
 pub fn has_false_pressures(seed: u64) -> bool {
@@ -100,6 +100,7 @@ pub fn one(seed: u64, options: &Options) -> bool {
     let features = Plan::of_seed(seed).describe();
     match outcome {
         Ok(summary) => {
+            println!("{}", Uses::of_this_run());
             println!("seed {seed}: ok, trace {hash:016x} of {events} events, {features}, {summary}");
             true
         }
@@ -223,6 +224,7 @@ impl Run {
         // Before the copy of the cluster starts, which is a problem for good.
         self.check_status()?;
         self.finish_tiering()?;
+        self.hosts.iter().filter_map(|host| host.probe()).for_each(|probe| probe.count_uses());
         Ok(self.verdict(shows_history)? + &longest_pause)
     }
 

@@ -4,17 +4,16 @@
 //! so progress is judged by clients that wait for each reply.
 
 use std::cell::Cell;
-use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use walrus_client::protocol::{Reply, Request};
+use walrus_client::protocol::Request;
 use walrus_common::sim::disk_latency::Pace;
 use walrus_common::sim::{self, trace};
 use walrus_common::types::{Durability, TopicSettings};
 
+use super::full_links::call;
 use super::{PROGRESS_TIMEOUT, Run};
-use crate::client::Client;
 use crate::cluster::Loss;
 use crate::faults::Rng;
 use crate::load::{Shared, pause};
@@ -108,7 +107,7 @@ impl Run {
 }
 
 async fn repeat(shared: Rc<Shared>, (work, served_at): Watched) {
-    let succeeds = async |request: Request<'_>| call(shared.any_node(), request).await.unwrap_or(false);
+    let succeeds = async |request: Request<'_>| call(shared.any_node(), &[request]).await.unwrap_or(false);
     let settings = TopicSettings { replicas: Some(3), segment_entries: Some(1 << 20), ..TopicSettings::default() };
     let mut successes = 0;
     while !shared.stop.get() {
@@ -127,13 +126,4 @@ async fn repeat(shared: Rc<Shared>, (work, served_at): Watched) {
         }
         pause(400, 800).await;
     }
-}
-
-/// Sends a request, and waits for its reply without a timeout.
-async fn call(node: u64, request: Request<'_>) -> io::Result<bool> {
-    let mut client = Client::connect(node).await?;
-    let mut frame = Vec::new();
-    request.encode(&mut frame);
-    client.send(&frame).await?;
-    Ok(matches!(Reply::parse(&client.read_frame(u32::from_le_bytes).await?), Ok(Reply::Ok)))
 }

@@ -5,7 +5,7 @@ use walrus_metadata::sim::replicas;
 use walrus_testkit::checker::{self, Violation};
 use walrus_testkit::idempotent::OUT_OF_ORDER_ERROR;
 
-use super::{MOVES_FOR_PRESSURE, Run};
+use super::Run;
 use crate::load::{IDEMPOTENT_PRODUCER, Topic};
 
 impl Run {
@@ -70,10 +70,6 @@ impl Run {
             };
             if let Some(queue) = &self.queue {
                 work += &format!(", {}", queue.history().summary());
-            }
-            let moves: u64 = self.hosts.iter().filter_map(|host| Some(host.probe()?.moves_for_pressure())).sum();
-            if moves > 0 {
-                work += &format!(", {moves} {MOVES_FOR_PRESSURE}");
             }
             let commits: usize = self.groups.iter().map(|group| group.acked()).sum();
             Ok(format!("{work}, {commits} commits by groups, {} topics report losses, {time:.1} s", honest.len()))

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use serde_json::{Map, Value};
 use walrus_drivers::{Assignor, Durability, KEY_BYTES};
 
-use super::check_cluster::{self, NODES_MAX, SPEED_MIN};
+use super::check_cluster::{self, NODES_MAX, ROUND_TRIP_MAX, SPEED_MIN};
 use crate::results::case::{COMPRESSIBLE_PCT_MAX, Case, Content, Keys, Kind};
 use crate::results::units::exact;
 
@@ -21,7 +21,7 @@ const PARTITIONS_MAX: u64 = 1_000_000;
 const ACKS: [&str; 2] = ["producer.acks", "producer.request.required.acks"];
 
 /// The ranges of the numbers whose type allows more.
-const RANGES: [(&str, RangeInclusive<u64>); 27] = [
+const RANGES: [(&str, RangeInclusive<u64>); 34] = [
     ("topics", 1..=PARTITIONS_MAX),
     ("partitions", 1..=PARTITIONS_MAX),
     // A delivery report has 16 bits for the producer.
@@ -31,9 +31,16 @@ const RANGES: [(&str, RangeInclusive<u64>); 27] = [
     ("nodes", 1..=NODES_MAX as u64),
     ("disk_bytes_per_s", SPEED_MIN..=10_000_000_000),
     ("link_bytes_per_s", SPEED_MIN..=10_000_000_000),
+    ("zones", 2..=26),
+    ("round_trip_ms", 0..=ROUND_TRIP_MAX.as_millis() as u64),
+    ("zone_bytes_per_s", SPEED_MIN..=10_000_000_000),
+    ("zone_loss_pct", 0..=20),
+    ("price_per_gb", 0..=1_000_000),
     ("disk_bytes", 100_000_000..=1_000_000_000_000),
     ("memory_bytes", 16 << 20..=1 << 40),
     ("skew_shift_records", 1000..=10_000_000),
+    ("sticky_bytes", 1..=1 << 30),
+    ("lag_bytes", 1 << 20..=1 << 50),
     ("replicas", 1..=100),
     ("keys", 1..=10_000_000),
     ("key_skew", 0..=10),
@@ -54,7 +61,7 @@ const RANGES: [(&str, RangeInclusive<u64>); 27] = [
 ];
 
 /// Settings that the harness has to know about, with the parameter that replaces each.
-const REPLACED: [(&str, &str); 16] = [
+const REPLACED: [(&str, &str); 19] = [
     ("producer.linger.ms", "linger_ms"),
     ("producer.queue.buffering.max.ms", "linger_ms"),
     ("producer.batch.size", "batch_bytes"),
@@ -68,10 +75,16 @@ const REPLACED: [(&str, &str); 16] = [
     ("producer.partitioner", "keys"),
     ("consumer.group.id", "groups"),
     ("consumer.partition.assignment.strategy", "assignor"),
+    ("consumer.client.rack", "client_zone"),
+    ("kafka.broker.rack", "zones"),
+    ("walrus.rack", "zones"),
     ("kafka.log.flush.interval.messages", "durability"),
     ("kafka.log.retention.bytes", "retention_bytes"),
     ("walrus.default_durability", "durability"),
 ];
+
+/// The starts of the names of a client's settings for TLS and SASL.
+const OF_SECURITY: [&str; 3] = ["security.", "ssl.", "sasl."];
 
 /// Settings on which the harness or its verification depends.
 const FIXED: [&str; 19] = [
@@ -122,6 +135,7 @@ pub(super) fn check(case: &Case) -> Result<(), String> {
     numbers(case, &parameters)?;
     needs_of_kind(case, &parameters)?;
     settings(case)?;
+    check_cluster::zones(case, &parameters)?;
 
     let mut problems =
         [of_records, of_topics, of_clients, of_kind, check_cluster::of_hosts].into_iter().flat_map(|of| of(case));
@@ -171,6 +185,11 @@ fn settings(case: &Case) -> Result<(), String> {
         if FIXED.contains(&key.replace('-', "_").as_str()) {
             return Err(format!("`{key}` is set by the harness, which depends on it; remove it"));
         }
+        // A setting is saved with the results, and can become a part of the case's name.
+        let of_client = key.strip_prefix("producer.").or_else(|| key.strip_prefix("consumer."));
+        if of_client.is_some_and(|name| OF_SECURITY.iter().any(|start| name.starts_with(start))) {
+            return Err(format!("`{key}` would be saved with the results; use BOOTSTRAP=HOST:PORT@client.properties"));
+        }
         if MISPLACED.iter().any(|start| key.starts_with(start)) {
             return Err(format!("`{key}` is a setting of the other kind of client; change its prefix"));
         }
@@ -205,6 +224,13 @@ fn of_records(case: &Case) -> Problems {
         (
             case.key_skew.0 > 0.0 && case.partitions == 1,
             "`key_skew` has no effect on one partition; raise `partitions`",
+        ),
+        (case.sticky_bytes.is_some() && case.keys.is_some(), "`keys` decide the partition; remove `sticky_bytes`"),
+        (
+            // The others time the gaps between a partition's acknowledgements, or write to each in a transaction.
+            case.sticky_bytes.is_some()
+                && (case.events.is_some() || !case.kind.has_rate() && !matches!(case.kind, Kind::Burst | Kind::Timed)),
+            "`sticky_bytes` needs `rate_per_s` or the `kind` \"burst\" or \"timed\", and no `events`",
         ),
     ]
 }
@@ -246,6 +272,8 @@ fn of_clients(case: &Case) -> Problems {
     let is_idempotent = case.idempotent == Some(true) || case.kind == Kind::Transactions;
     vec![
         (case.groups == 0 && case.members > 1, "`members` needs `groups`; add groups = 1"),
+        (case.groups == 0 && case.commit_each_poll, "`commit_each_poll` needs `groups`; add groups = 1"),
+        (case.groups == 0 && case.lag_bytes.is_some(), "`lag_bytes` needs `groups`; add groups = 1"),
         (case.groups == 0 && case.assignor.is_some(), "`assignor` needs `groups`; add groups = 1"),
         (
             u64::from(case.members) > shared_partitions,
@@ -279,8 +307,12 @@ fn of_kind(case: &Case) -> Problems {
     let kind = case.kind;
     let is_single = [case.producers, case.topics, case.partitions] == [1; 3];
     let has_followers = !kind.is_read()
-        && !matches!(kind, Kind::Failover | Kind::Fill | Kind::Transactions | Kind::Compaction | Kind::Queue);
-    let can_lose_records = !kind.is_read() && !matches!(kind, Kind::Fill | Kind::Compaction | Kind::Queue);
+        && !matches!(
+            kind,
+            Kind::Ack | Kind::Failover | Kind::Fill | Kind::Transactions | Kind::Compaction | Kind::Queue | Kind::Idle
+        );
+    let can_lose_records =
+        !kind.is_read() && !matches!(kind, Kind::CatchUp | Kind::Fill | Kind::Compaction | Kind::Queue);
     vec![
         (case.groups > 0 && !has_followers, "this `kind` has no consumer groups; remove `groups`"),
         (
@@ -315,9 +347,13 @@ fn of_kind(case: &Case) -> Problems {
             "`volume_pct` needs a burst or a read as `kind`",
         ),
         (
-            case.extra_warmup_s > 0 && !kind.has_rate() && kind != Kind::Capacity,
-            "`extra_warmup_s` needs `rate_per_s` or the `kind` \"capacity\"",
+            case.extra_warmup_s > 0 && !kind.has_rate() && !matches!(kind, Kind::Timed | Kind::Capacity | Kind::Idle),
+            "`extra_warmup_s` needs `rate_per_s`, or the `kind` \"timed\", \"capacity\" or \"idle\"",
         ),
-        (case.p99_max_ms != Case::default().p99_max_ms && !kind.is_end_to_end(), "`p99_max_ms` needs `rate_per_s`"),
+        (case.p99_max_ms != Case::default().p99_max_ms && !kind.is_steady(), "`p99_max_ms` needs `rate_per_s`"),
+        (
+            case.search_rate && !matches!(kind, Kind::Tail | Kind::Ack),
+            "`search_rate` needs the `kind` \"tail\" or \"ack\", and a `rate_per_s` to start from",
+        ),
     ]
 }

@@ -93,28 +93,70 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     BUILT_IN.iter().map(|(name, _)| *name)
 }
 
+/// Separates the driver files of OpenMessaging Benchmark from the workloads. Fails if they have none to apply to.
+pub fn split_off_drivers(sources: &[String]) -> Result<(Vec<&String>, Vec<&String>), String> {
+    let is_driver =
+        |source: &&String| is_yaml(source) && read(source).is_ok_and(|text| open_messaging::is_driver(source, &text));
+    let (drivers, workloads): (Vec<_>, Vec<_>) = sources.iter().partition(is_driver);
+    match drivers.first() {
+        Some(driver) if workloads.is_empty() || !workloads.iter().all(|source| is_yaml(source)) => Err(format!(
+            "{driver} is a driver file of OpenMessaging Benchmark, and describes no load; give it with workload files of \
+             that tool only, as in WORKLOAD=workload.yaml,{driver}"
+        )),
+        _ => Ok((drivers, workloads)),
+    }
+}
+
+/// Like [`load`], but once with each of these driver files, if there are any.
+pub fn load_with(source: &str, drivers: &[&String], changes: &Changes) -> Result<Vec<Workload>, String> {
+    if drivers.is_empty() {
+        return Ok(vec![load(source, changes)?]);
+    }
+    let with = |driver: &&String| {
+        let name = format!("{}+{}", file_name(source), file_name(driver));
+        parse(&name, source, &read(source)?, Some((driver, &read(driver)?)), changes)
+    };
+    drivers.iter().map(with).collect()
+}
+
 /// Loads a built-in workload, or a file whose name ends in `.toml`, `.yaml` or `.yml`.
 pub fn load(source: &str, changes: &Changes) -> Result<Workload, String> {
     if let Some((name, text)) = BUILT_IN.iter().find(|(name, _)| *name == source) {
-        return parse(name, &format!("harness/workloads/{name}.toml"), text, changes);
+        return parse(name, &format!("harness/workloads/{name}.toml"), text, None, changes);
     }
 
-    let path = Path::new(source);
-    if !path.extension().is_some_and(|ending| ["toml", "yaml", "yml"].iter().any(|known| ending == *known)) {
+    if !is_yaml(source) && Path::new(source).extension().is_none_or(|ending| ending != "toml") {
         let names = names().collect::<Vec<_>>().join(", ");
         return Err(format!("unknown workload `{source}`; give the path of a .toml or .yaml file, or one of {names}"));
     }
-    let text = std::fs::read_to_string(path).map_err(|error| format!("failed to read {source}: {error}"))?;
-    parse(&path.file_name().unwrap_or_default().to_string_lossy(), source, &text, changes)
+    parse(&file_name(source), source, &read(source)?, None, changes)
 }
 
-fn parse(name: &str, file: &str, text: &str, changes: &Changes) -> Result<Workload, String> {
-    let is_toml = Path::new(file).extension().is_some_and(|ending| ending == "toml");
-    let (tables, translation) = if is_toml {
-        (entries::of_toml(file, text)?, None)
-    } else {
-        let (entries, translation) = open_messaging::translate(file, text)?;
+fn is_yaml(file: &str) -> bool {
+    Path::new(file).extension().is_some_and(|ending| ending == "yaml" || ending == "yml")
+}
+
+fn file_name(file: &str) -> String {
+    Path::new(file).file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+fn read(file: &str) -> Result<String, String> {
+    std::fs::read_to_string(file).map_err(|error| format!("failed to read {file}: {error}"))
+}
+
+/// Returns the cases in the `text` of a file. `driver` is the path and the text of a driver file.
+fn parse(
+    name: &str,
+    file: &str,
+    text: &str,
+    driver: Option<(&str, &str)>,
+    changes: &Changes,
+) -> Result<Workload, String> {
+    let (tables, translation) = if is_yaml(file) {
+        let (entries, translation) = open_messaging::translate(file, text, driver)?;
         (vec![(file.to_owned(), entries)], Some(translation))
+    } else {
+        (entries::of_toml(file, text)?, None)
     };
 
     let stem = Path::new(file).file_stem().unwrap_or_default().to_string_lossy();

@@ -1,6 +1,6 @@
 //! The same broker with and without `io_uring`.
 
-use super::{Evidence, ratio, section, with_and_without};
+use super::{Evidence, section, with_and_without};
 use crate::report::findings::list;
 use crate::report::view::{self, View};
 use crate::results::labels::count;
@@ -25,12 +25,12 @@ pub(super) fn gain(view: &View<'_>, cases: &[&RowKey]) -> Evidence {
         let costs = [Some(Measure::cpu(case)), case.case.chart_memory.then_some(Measure::MemoryMb)];
         for measure in [main].into_iter().chain(costs.into_iter().flatten()) {
             let title = view::title(case, measure);
-            let found = pair.and_then(|[plain, ring]| ratio([ring, plain], measure));
+            let found = pair.and_then(|[plain, ring]| view::ratio([ring, plain], measure));
             ratios.extend(found.map(|found| (title.clone(), found)));
 
             let detail = |group: &RowGroup<'_>| if measure == main { operations(group) } else { String::new() };
             let read = |group: &RowGroup<'_>| Some(Reading { detail: detail(group), ..view::read(group, measure)? });
-            let mut section = section(view, case, title, read);
+            let mut section = section(view, case, format!("{title}, {}", view::length(&view.systems(case))), read);
             section.ratio = found.map(|found| ("with ÷ without".to_owned(), found));
             evidence.sections.push(section);
         }

@@ -1,32 +1,30 @@
-//! Answers the questions about the design, each with one sentence and one chart, from the cases that name it.
+//! Answers the questions about the design, each with one sentence and its charts, from the cases that name it.
 //!
 //! **Invariant:** a sentence has only figures of this run. It says so if a row failed or the CPU was its limit, and if
 //! the rows that ran cannot answer the question.
 
+mod distance;
 mod faults;
 mod io_uring;
 mod rotation;
 
+pub use self::distance::trials;
 use super::hosts;
 use super::text::Table;
-use super::view::{self, View};
-use crate::chart::{Figure, Plot, Section, wrap};
+use super::view::View;
+use crate::chart::{Figure, Plot, Section};
 use crate::results::case::Question;
 use crate::results::flags::Flag;
 use crate::results::labels::count;
-use crate::results::measure::{Measure, Reading};
+use crate::results::measure::Reading;
 use crate::results::units::human_us;
-use crate::results::verdict::Ratio;
 use crate::results::{Results, RowGroup, RowKey};
-
-/// The letters that fit in a line of a standalone chart.
-const SUBTITLE_LETTERS: usize = 135;
 
 /// The answer to one question.
 pub struct Answer {
     /// Begins with the question.
     pub sentence: String,
-    pub figure: Figure,
+    pub figures: Vec<Figure>,
 }
 
 /// What the cases of a question show.
@@ -37,16 +35,19 @@ struct Evidence {
     about: String,
     sections: Vec<Section>,
     plot: Option<Plot>,
+    /// Charts of their own, which precede that of the other fields.
+    curves: Vec<Figure>,
 }
 
 type Examine = fn(&View<'_>, &[&RowKey]) -> Evidence;
 
-const QUESTIONS: [(Question, &str, Examine); 5] = [
+const QUESTIONS: [(Question, &str, Examine); 6] = [
     (Question::Balance, "Does rotation balance the load?", rotation::balance),
     (Question::Cost, "What does rotation cost?", rotation::cost),
     (Question::Raft, "Is Raft off the data path?", faults::raft),
     (Question::Leases, "Do leases fence?", faults::leases),
     (Question::IoUring, "What does io_uring gain?", io_uring::gain),
+    (Question::Distance, "What does distance cost?", distance::cost),
 ];
 
 /// Returns the answers to the questions that the run has cases for.
@@ -57,7 +58,7 @@ pub fn answers(view: &View<'_>) -> Vec<Answer> {
             return None;
         }
 
-        let Evidence { mut clauses, about, mut sections, plot } = examine(view, &cases);
+        let Evidence { mut clauses, about, mut sections, plot, curves: mut figures } = examine(view, &cases);
         if clauses.is_empty() {
             clauses.push("the rows of this run cannot tell".to_owned());
         }
@@ -68,9 +69,10 @@ pub fn answers(view: &View<'_>) -> Vec<Answer> {
         }
 
         sections.retain(|section| !section.bars.is_empty());
-        let subtitle = about.lines().flat_map(|line| wrap(line, SUBTITLE_LETTERS)).collect::<Vec<_>>().join("\n");
-        let figure = Figure { title: title.to_owned(), subtitle, sections, tick: None, plot };
-        Some(Answer { sentence: format!("{title} {text}."), figure })
+        if figures.is_empty() || !sections.is_empty() {
+            figures.push(Figure { title: title.to_owned(), subtitle: about, sections, tick: None, plot });
+        }
+        Some(Answer { sentence: format!("{title} {text}."), figures })
     };
     // Twins answer another question: whether two builds differ.
     QUESTIONS.into_iter().filter(|_| view.twin.is_none()).filter_map(answer).collect()
@@ -100,10 +102,6 @@ fn with_and_without<'v>(view: &'v View<'_>, case: &RowKey, word: &str) -> Option
     let with = valid().find(|group| group.key.has(word))?;
     let variant = with.key.variant.split('-').filter(|own| *own != word).collect::<Vec<_>>().join("-");
     Some([with, valid().find(|group| group.key.system == with.key.system && group.key.variant == variant)?])
-}
-
-fn ratio([first, second]: [&RowGroup<'_>; 2], measure: Measure) -> Option<Ratio> {
-    Ratio::of(&view::read(first, measure)?, &view::read(second, measure)?, measure.better())
 }
 
 /// Returns the table of `make bench-micro`.

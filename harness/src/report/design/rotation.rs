@@ -1,6 +1,6 @@
 //! What rotation gains and what it costs.
 
-use super::{Evidence, ratio, section, with_and_without};
+use super::{Evidence, section, with_and_without};
 use crate::chart::{Bar, Plot, Section, Tone};
 use crate::report::hosts;
 use crate::report::view::{self, View};
@@ -26,7 +26,7 @@ pub(super) fn balance(view: &View<'_>, cases: &[&RowKey]) -> Evidence {
         }
     };
 
-    let subjects = [(false, "with default topics, Walrus"), (true, "with rotate=always and small segments, Walrus")];
+    let subjects = [(false, "with rotation by load, Walrus"), (true, "with rotate=always and small segments, Walrus")];
     Evidence {
         clauses: subjects.into_iter().filter_map(clause).collect(),
         about: format!(
@@ -45,7 +45,7 @@ fn against_kafka(view: &View<'_>, case: &RowKey, is_rotating: bool) -> Option<f6
     let kafka = of("Kafka").next().filter(|_| case.case.kind == Kind::Capacity)?;
     let walrus =
         of("Walrus").find(|group| group.key.has(ROTATING) == is_rotating && group.key.client == kafka.key.client)?;
-    Some(ratio([walrus, kafka], THROUGHPUT)?.value)
+    Some(view::ratio([walrus, kafka], THROUGHPUT)?.value)
 }
 
 pub(super) fn cost(view: &View<'_>, cases: &[&RowKey]) -> Evidence {
@@ -85,8 +85,8 @@ fn change(case: &Case, pair: [&RowGroup<'_>; 2], measure: Measure) -> Option<Str
         return Some(format!("takes the {name} from {} to {}", without?.text, with?.text));
     }
 
-    let mut text = format!("writes at {:.2} of the default's speed", ratio(pair, measure)?.value);
-    if let Some(reads) = ratio(pair, Measure::DrainPerS) {
+    let mut text = format!("writes at {:.2} of the default's speed", view::ratio(pair, measure)?.value);
+    if let Some(reads) = view::ratio(pair, Measure::DrainPerS) {
         let [with, without] = pair.map(link_bytes);
         text += &format!(
             " and is read at {:.2}, with {:.2} instead of {:.2} bytes on the links per byte delivered",

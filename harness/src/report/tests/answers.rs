@@ -22,7 +22,7 @@ fn the_sentences_name_wins_and_losses_with_and_without_verdicts() {
         results.rows.retain(|row| row.round <= rounds);
         let text = sentences(&results).join("\n");
         for expected in [
-            format!("Walrus is {win} Kafka in “Peak memory”: 17.7 MB against 1,700 MB"),
+            format!("Walrus is {win} Kafka in “Broker CPU at a fixed rate”: 0.08 cores against 0.305 cores"),
             format!("Walrus is {loss} Kafka in “Reads from the page cache”: 2.4 M/s against 4.9 M/s"),
             format!("Walrus is {win} RocksDB in “Burst writes”"),
         ] {
@@ -60,7 +60,10 @@ fn a_system_that_gains_from_round_to_round_was_not_warm() {
     let faster = duel(|row| row.records_per_s *= f64::from(row.round));
     let cheaper = duel(|row| row.cpu_s_per_million_server = Some(9.0 / f64::from(row.round)));
     for f in [faster, cheaper] {
-        assert_eq!(caveats(&f), ["Possibly still warming up, so it may do better: Kafka in “Burst writes”."]);
+        assert_eq!(
+            caveats(&f),
+            ["Possibly still warming up, so it may do better: Kafka (librdkafka) in “Burst writes”."]
+        );
     }
     let mut f = duel(|_| {});
     f.summary.iter_mut().for_each(|row| row.records_per_s *= f64::from(1 << row.round));
@@ -74,9 +77,8 @@ fn every_line_has_a_ratio_and_the_overview_has_every_workload_that_loses() {
         let shown = card.overview().lines;
         assert!(shown.len() < card.lines.len());
         for line in card.compared() {
-            // A row that failed or ran out of memory has a cell, but no value to divide.
-            let has_values = line.cells[..2].iter().flatten().all(|cell| !cell.rounds.is_empty());
-            assert_eq!(line.ratio.is_some(), has_values, "{line:?}");
+            let is_memory = matches!(line.source, Some((Measure::MemoryMb, _)));
+            assert!(is_memory || line.ratio.is_some() == line.has_values(), "{line:?}");
         }
         for loss in card.lines.iter().filter(|line| line.is_loss()) {
             assert!(shown.iter().any(|line| line.is_loss() && line.workload() == loss.workload()), "{loss:?}");
@@ -92,9 +94,12 @@ fn a_win_is_drawn_to_the_right_whether_its_measure_is_better_high_or_low() {
     let dots = image.split("<circle cx=\"").filter_map(|rest| rest.split('"').next()?.parse().ok());
     let mut dots: Vec<u32> = dots.collect();
     dots.dedup();
-    let [more_writes, more_cpu, same_memory] = dots[..] else { panic!("{dots:?}") };
-    assert!(more_cpu < same_memory && same_memory < more_writes, "{dots:?}");
-    assert!(["1.50× better", "1.33× worse", "750 k/s", "← Kafka is better"].iter().all(|words| image.contains(words)));
+    let [more_writes, more_cpu] = dots[..] else { panic!("{dots:?}") };
+    let middle =
+        image.split("<text x=\"").find(|text| text.contains(">\nsame\n")).and_then(|text| text.split('"').next());
+    let middle: u32 = middle.and_then(|x| x.parse().ok()).expect("the middle of the axis");
+    assert!(more_cpu < middle && middle < more_writes, "{dots:?}");
+    assert!(["1.50, better", "1.33, worse", "750 k/s", "← Kafka is better"].iter().all(|words| image.contains(words)));
 }
 
 #[test]

@@ -2,9 +2,11 @@
 
 mod answers;
 mod design;
+mod fairness;
 mod optional;
 mod sweeps;
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 
 use serde_json::json;
@@ -69,7 +71,7 @@ fn the_scorecard_shows_losses_as_plainly_as_wins() {
     assert_eq!(ratio(&line(&f, "Sustained")).as_deref(), Some("0.97 worse"));
     assert_eq!(ratio(&line(&f, "Reads")).as_deref(), Some("0.49 worse"));
     assert_eq!(ratio(&line(&f, "Longest gap")).as_deref(), Some("5.85 worse"));
-    assert_eq!(ratio(&line(&f, "Peak memory")).as_deref(), Some("0.010 better"));
+    assert_eq!(ratio(&line(&f, "Broker CPU")).as_deref(), Some("0.26 better"));
 }
 
 #[test]
@@ -148,6 +150,25 @@ fn a_fixed_rate_line_uses_the_highest_rate_that_both_systems_sustain() {
         });
     }
     assert!(line(&f, "End-to-end").about.contains("100,000 records/s"));
+}
+
+#[test]
+fn a_case_in_zones_has_main_lines_for_latency_and_bytes_and_a_cost_per_month() {
+    let mut f = Fixture::default();
+    for system in ["walrus-kafka", "kafka"] {
+        f.add(&tail_row("typical-zones", system, "c1-tuned", 1e4, 9e3), |row| {
+            row.case.price_per_gb = Some(crate::results::case::Decimal(0.02));
+            row.payload_mb_per_s = 10.0;
+            row.zone_bytes_per_payload_byte = Some(1.5);
+        });
+    }
+    let results = load(&f);
+    let view = View::of(&results);
+    let lines = Scorecard::of(&view).lines;
+    assert!(lines[0].is_main && lines[0].note.starts_with("Walrus waits for two replicas"), "{lines:?}");
+    assert!(lines[1].is_main && lines[1].label.contains("bytes between zones"), "{lines:?}");
+    // 15 MB/s are 38,880 GB in 30 days.
+    assert!(zones::costs(&view)[0].contains("costs 778 with walrus-kafka"));
 }
 
 #[test]
@@ -351,6 +372,23 @@ fn the_readme_and_the_committed_pages_match_their_results() {
     assert!(readme.lines().count() < 100);
     let all = published::page(&root.join("results")).expect("valid published runs");
     assert!(all == read("results/index.html"), "run: harness publish");
+}
+
+#[test]
+fn git_keeps_exactly_the_charts_that_a_page_links() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let read = |name: &str| fs::read_to_string(root.join(name)).expect("a file");
+    let mut linked = BTreeSet::new();
+    let runs = ["results/reference/", "results/design/"];
+    for (dir, page) in runs.map(|dir| (dir, SUMMARY_FILE)).into_iter().chain([("", "README.md")]) {
+        let text = read(&format!("{dir}{page}"));
+        let charts = text.split(['(', ')']).filter(|target| target.contains("charts/"));
+        linked.extend(charts.map(|target| format!("{dir}{target}")));
+    }
+    let ignored = read(".gitignore");
+    let kept = ignored.lines().filter_map(|line| line.strip_prefix("!/")).filter(|path| path.contains("charts/"));
+    assert_eq!(kept.map(str::to_owned).collect::<BTreeSet<_>>(), linked, "list the linked charts in .gitignore");
+    assert!(linked.iter().all(|path| root.join(path).exists()), "{linked:?}");
 }
 
 #[test]

@@ -49,6 +49,10 @@ fn a_system_holds_a_rate_if_it_keeps_up_under_the_p99_there_and_at_all_lower_rat
     ];
     assert_eq!(held(&rates([[1.0, 2.0, 49.0], [1.0, 51.0, 3.0]])), expected);
 
+    let mut searched = rates([[1.0, 2.0, 51.0]; 2]);
+    searched.summary.iter_mut().for_each(|row| row.case.search_rate = true);
+    assert!(held(&searched).iter().all(|sentence| sentence.contains("and its p99 2")), "{:?}", held(&searched));
+
     let mut behind = rates([[1.0; 3]; 2]);
     behind.summary.iter_mut().for_each(|row| row.records_per_s = row.records_per_s.min(40e3));
     assert!(held(&behind).iter().all(|sentence| sentence.contains("holds 20,000 records/s with")));
@@ -64,7 +68,7 @@ fn the_lines_of_a_sweep_have_one_client_and_one_unit() {
     }
     for name in ["no codec", "lz4"] {
         let line = line(&f, &format!("Compressed writes, {name}"));
-        assert_eq!((line.remark().as_str(), line.brief(0).as_str()), ("librdkafka", "762 MB/s"));
+        assert_eq!((line.client.as_str(), line.brief(0).as_str()), ("librdkafka", "762 MB/s"));
     }
 }
 

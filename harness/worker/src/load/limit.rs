@@ -65,7 +65,7 @@ impl Limit<'_> {
         let Some(left) = &self.bytes_left else { return u64::MAX };
         let take = |left: u64| Some(left.saturating_sub(portion));
         // Cannot fail: the closure always returns a value.
-        let before = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or(0);
+        let before = left.try_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or(0);
         before.min(portion)
     }
 }

@@ -138,7 +138,7 @@ fn a_synchronous_write_is_timed_individually() {
     let limit = Limit::new(Instant::now(), None, Some(64 << 10));
     let result =
         producer_loop().run_closed(&mut AtOnce::default(), Some(1 << 20), &limit, &Progress::default()).unwrap();
-    let median_us = crate::histogram::at(&result.latencies.percentiles_us(), 50.0).unwrap();
+    let median_us = result.latencies.at_us(50.0).unwrap();
     assert!((1_000.0..30_000.0).contains(&median_us), "{median_us} µs; 64 of them take 64 ms");
 }
 
@@ -161,6 +161,16 @@ fn the_open_loop_follows_its_schedule() {
     let result = producer_loop().run_open(&mut system, &schedule, &limit, &Progress::default()).unwrap();
     assert!(result.acked_set.sent <= 1000 && result.acked_set.sent > 500, "{}", result.acked_set.sent);
     assert_eq!(schedule.due_after(0, 100), Duration::from_millis(10));
+}
+
+#[test]
+fn only_records_between_the_warm_up_and_the_cool_down_are_timed() {
+    let start = Instant::now();
+    let mut schedule = Schedule::new(start, 1, 1.0, Duration::from_secs(2));
+    schedule.timed_until = Duration::from_secs(4);
+    let late = start + Duration::from_secs(10);
+    let timed = [1, 2, 4, 5].map(|record| schedule.latency(0, record, late).map(|latency| latency.as_secs()));
+    assert_eq!(timed, [None, Some(8), Some(6), None]);
 }
 
 #[test]

@@ -10,10 +10,11 @@
 //! WRITE      groups: │ u64 first offset │ u32 stored │ u8 remainder │ (error) │
 //! REQUEST    │ u8 response type │ its content │
 //! STOPPING   no body
+//! WORKING    no body; may precede the response to a WRITE any number of times
 //! error      │ u32 JSON bytes │ JSON: [kind, text] │
 //! ```
 //! A group's content is 0 for records that may be split, 1 for records that may not, and 2 for one Kafka batch, which
-//! is encoded like one record. The metadata index is the sender's applied Raft index. A receiver that is behind
+//! is encoded like one record and sent only at level 6. The metadata index is the sender's applied Raft index. A receiver that is behind
 //! catches up before it handles the request.
 
 use bytes::{Buf, BufMut, Bytes};
@@ -34,6 +35,8 @@ pub const WRITE: u8 = 1;
 pub(crate) const REQUEST: u8 = 2;
 /// The frame kind of the last response of a stopping node. Requests that have no response yet were not processed.
 pub const STOPPING: u8 = 3;
+/// The frame kind of a request with [Kafka batches](super::batches).
+pub const PRODUCE: u8 = 4;
 
 /// A request other than an append. In every variant, `topic` is the name of a topic or of one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,6 +9,7 @@ use walrus_partitions::read::Records;
 use walrus_store::SplitPolicy;
 
 use super::BrokerResponse;
+use super::forward::batches::{BatchOutcome, ForwardedProduce};
 use super::forward::messages::{
     BrokerRequest, Remainder, WriteOutcome, put_batch_group, put_group, put_response, put_written,
 };
@@ -17,6 +18,12 @@ use super::share_groups::peers;
 #[test]
 fn forwarded_requests() {
     golden::check::<BrokerRequest<'_>>(golden::fixture!("requests.json"));
+}
+
+#[test]
+fn forwarded_produce_requests() {
+    golden::check::<ForwardedProduce>(golden::fixture!("produce_requests.json"));
+    golden::check::<BatchOutcome>(golden::fixture!("batch_outcomes.json"));
 }
 
 #[test]

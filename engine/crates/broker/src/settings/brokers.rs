@@ -65,7 +65,7 @@ fn plan_throttles(
     let from = metadata.view(|state| state.throttles.stored(node_id));
     let mut to = if replaces { ThrottleRates::default() } else { from };
     apply_each(changes, |change| {
-        let parse = |setting: &Setting| setting.changed(change, String::new, &broker.context.config);
+        let parse = |setting: &Setting| setting.changed(change, "", &broker.context.config, None);
         if change.name == SEND.name {
             to.send_bytes_per_second = number(parse(&SEND)?.as_deref());
         } else {

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use walrus_common::types::{Rotation, TopicSettings};
+use walrus_common::types::TopicSettings;
 use walrus_config::{Config, ConfigError, DeclaredTopic};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_coordinators::internal_topic::is_internal;
@@ -29,7 +29,7 @@ fn invalid(topic: &DeclaredTopic, problem: &str) -> ConfigError {
 
 /// Validates the declarations, as far as that is possible without the cluster.
 pub fn check(node: &Config) -> Result<(), ConfigError> {
-    let defaults = Defaults { node, members: 1, cluster: TopicDefaults::default() };
+    let defaults = Defaults { node, members: 1, cluster: TopicDefaults::default(), racks: None };
     let mut names = HashSet::new();
     for topic in &node.topics {
         if !names.insert(&topic.name) {
@@ -96,7 +96,7 @@ async fn find_or_create(
 ) -> Result<TopicConfig, BrokerError> {
     let existing = || broker.context.metadata.view(|state| Some(state.topics.get(&topic.name)?.config.clone()));
     let partitions = Some(topic.partitions.unwrap_or(broker.context.config.kafka_partitions));
-    let settings = TopicSettings { partitions, rotation: Some(Rotation::Load), replicas, ..TopicSettings::default() };
+    let settings = TopicSettings { partitions, replicas, ..TopicSettings::default() };
 
     let mut logged = None;
     loop {

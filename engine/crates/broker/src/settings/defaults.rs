@@ -1,4 +1,4 @@
-//! Changes the cluster's [defaults for topic settings](TopicDefaults), for `--topic-default` and for Kafka's
+//! Changes the cluster's [defaults for topic settings](walrus_metadata::state::TopicDefaults), for `--topic-default` and for Kafka's
 //! cluster-wide broker configs.
 
 use std::sync::Arc;
@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use walrus_config::{Config, ConfigError};
 use walrus_context::error::BrokerError;
-use walrus_metadata::state::{Command, Incarnation, SettingValues, State, TopicDefaults};
+use walrus_metadata::state::{Command, Incarnation, LEADER_RACKS, SettingValues, State};
 
+use super::racks::KnownRacks;
 use super::table::{REPLICAS, SETTINGS, Setting};
-use super::{Change, apply_each, check_lags, reject_unless_reset};
+use super::{Change, Defaults, apply_each, check_lags, reject_unless_reset};
 use crate::{Broker, topics};
 
 /// Interval between the checks of a node whose flags are not in effect.
@@ -32,6 +33,7 @@ fn alter(
     fallback: &SettingValues,
     changes: &[Change<'_>],
     node: &Config,
+    racks: Option<&KnownRacks>,
 ) -> Result<SettingValues, BrokerError> {
     // A setting has a topic name and a broker name. Map both to the topic name, so that a request that uses both is
     // rejected as changing the setting twice.
@@ -46,7 +48,7 @@ fn alter(
             return reject_unless_reset(change, "it cannot have a default; set it on each topic");
         }
         let current = values.get(setting.name).or(fallback.get(setting.name)).map_or(setting.default, String::as_str);
-        match setting.changed(change, || current.to_owned(), node)? {
+        match setting.changed(change, current, node, racks)? {
             Some(value) => values.insert(setting.name.to_owned(), value),
             None => values.remove(setting.name),
         };
@@ -61,7 +63,7 @@ fn alter(
 /// Validates a node's `--topic-default` flags, and returns their values.
 pub fn from_flags(node: &Config) -> Result<SettingValues, ConfigError> {
     let changes: Vec<_> = node.topic_defaults.iter().map(|it| Change::set(&it.name, Some(&it.value))).collect();
-    alter(SettingValues::new(), &SettingValues::new(), &changes, node)
+    alter(SettingValues::new(), &SettingValues::new(), &changes, node, None)
         .map_err(|error| ConfigError { flag: "--topic-default", problem: error.text.to_string() })
 }
 
@@ -74,9 +76,9 @@ pub(super) async fn configure(
     validate_only: bool,
 ) -> Result<(), BrokerError> {
     broker.log.catch_up().await?;
-    let current: TopicDefaults = broker.setting_defaults().cluster;
+    let Defaults { cluster: current, racks, .. } = broker.setting_defaults();
     let kept = if replaces { SettingValues::new() } else { current.dynamic().clone() };
-    let values = alter(kept, current.agreed(), changes, &broker.context.config)?;
+    let values = alter(kept, current.agreed(), changes, &broker.context.config, racks.as_ref())?;
     let is_changed = values != *current.dynamic();
     if validate_only {
         return Ok(());
@@ -103,7 +105,9 @@ pub async fn announce(broker: &Broker, flags: &SettingValues) -> Result<(), Stri
     metadata.view(|state: &State| {
         let defaults = &state.topic_defaults;
         if defaults.agreed() == flags && defaults.requested_by(node_id) == flags {
-            return Ok(());
+            // A flag cannot be refused, because its racks may belong to nodes that have yet to join.
+            let racks = flags.get(LEADER_RACKS).map_or("", String::as_str);
+            return KnownRacks::of(state).check(racks, "").map_err(|reason| format!("{LEADER_RACKS}: {reason}"));
         }
         let others = state.nodes.keys().filter(|other| defaults.requested_by(**other) != flags);
         let others: Vec<u64> = others.map(|other| other.0).collect();

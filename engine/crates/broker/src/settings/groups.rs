@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use walrus_client::protocol::valid_name;
 use walrus_common::collections::CollectOrdered;
-use walrus_config::{Config, Extension, GroupConfig};
+use walrus_config::{Config, GroupConfig};
 use walrus_context::access::{Operation, Resource, Session};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_coordinators::groups::share::{Author, Configure, DELAY_MAX, Key, Start, StoredSettings};
@@ -40,8 +40,8 @@ static SETTINGS: &[Setting] = &[
         .check(|value, node| within(value, 2..=node.groups.share_max_delivery_count_limit)),
     of_group(Key::BACKOFF, Kind::Int(0, DELAY_MS_MAX), "Delay before the second delivery. It doubles with each one.")
         .check(|_, node| {
-            let remedy = "Kafka lacks this setting; to use it, add backoff to --group-extensions";
-            if node.groups.extensions.has(Extension::Backoff) { Ok(()) } else { Err(remedy.into()) }
+            let remedy = "Kafka lacks this setting; to use it, set --group-extensions to true";
+            if node.groups.has_extensions { Ok(()) } else { Err(remedy.into()) }
         }),
     of_group(Key::UNFINISHED_MAX, Kind::Int(100, 10_000), "Maximum number of unfinished records in a partition.")
         .check(|value, node| within(value, 100..=node.groups.share_max_partition_max_record_locks)),
@@ -102,7 +102,7 @@ pub fn describe(stored: &StoredSettings, config: &GroupConfig) -> Vec<Entry> {
             documentation: setting.effect,
         }
     };
-    let exists = |setting: &&Setting| setting.name != Key::BACKOFF.name || config.extensions.has(Extension::Backoff);
+    let exists = |setting: &&Setting| setting.name != Key::BACKOFF.name || config.has_extensions;
     SETTINGS.iter().filter(exists).map(describe).collect()
 }
 
@@ -127,7 +127,7 @@ pub async fn configure(
                 "unknown group setting; only share groups have any, see docs/queues.md",
             );
         };
-        values.insert(setting.name.to_owned(), setting.changed(change, String::new, &broker.context.config)?);
+        values.insert(setting.name.to_owned(), setting.changed(change, "", &broker.context.config, None)?);
         Ok(())
     })?;
     if let Some(topic) = values.get(Key::DEAD_LETTER_TOPIC.name).and_then(Option::as_ref).filter(|it| !it.is_empty()) {

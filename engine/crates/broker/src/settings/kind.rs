@@ -23,13 +23,15 @@ pub enum Kind {
     Words(&'static [&'static str]),
     /// A list of `partition:broker` pairs, or `*`.
     Replicas,
+    /// A list of racks, each at most once.
+    Racks,
     /// Any text. The setting has a check of its own.
     Text,
 }
 
 impl Kind {
     pub(super) fn is_list(self) -> bool {
-        matches!(self, Kind::Words(_) | Kind::Replicas)
+        matches!(self, Kind::Words(_) | Kind::Replicas | Kind::Racks)
     }
 
     /// Validates a value and returns it in the form in which Kafka reports it.
@@ -55,6 +57,10 @@ impl Kind {
             }
             Kind::Word(words) => words.contains(&value).then(|| value.to_owned()),
             Kind::Words(words) => items(value).all(|item| words.contains(&item)).then(list),
+            Kind::Racks => {
+                let is_new = |(at, rack): (usize, &str)| !rack.is_empty() && items(value).take(at).all(|it| it != rack);
+                items(value).enumerate().all(is_new).then(list)
+            }
             Kind::Text => Some(value.to_owned()),
             Kind::Replicas => (value == "*" || items(value).all(is_replica)).then(list),
         };
@@ -82,6 +88,7 @@ impl fmt::Display for Kind {
             Kind::Ratio => f.write_str("0.0 to 1.0"),
             Kind::Word(words) => write!(f, "one of {}", words.join(", ")),
             Kind::Words(words) => write!(f, "a list of {}", words.join(", ")),
+            Kind::Racks => f.write_str("a list of different racks"),
             Kind::Text => f.write_str("text"),
             Kind::Replicas => f.write_str("a list of partition:broker, or *"),
         }

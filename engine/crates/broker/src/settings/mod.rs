@@ -11,18 +11,20 @@ pub mod declared;
 pub mod defaults;
 pub mod groups;
 mod kind;
+mod racks;
 mod table;
 pub(crate) mod tiering;
 
 use std::collections::HashSet;
 
-use walrus_common::types::{Durability, REPLICAS_DEFAULT, TopicSettings};
+use walrus_common::types::{Durability, REPLICAS_DEFAULT, Rotation, TopicSettings};
 use walrus_config::Config;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{REPLICATION_FACTOR, SEGMENT_BYTES, SettingValues, TopicConfig, TopicDefaults};
 
 pub use self::kind::Kind;
 use self::kind::items;
+use self::racks::KnownRacks;
 use self::table::{REPLICAS, SETTINGS, Setting, UNLIMITED, number};
 use super::{Broker, topics};
 
@@ -94,6 +96,8 @@ pub struct Defaults<'a> {
     /// Number of nodes in the cluster.
     members: usize,
     cluster: TopicDefaults,
+    /// `None` for the flags, which are read before the other nodes have joined.
+    racks: Option<KnownRacks>,
 }
 
 impl Broker {
@@ -103,6 +107,7 @@ impl Broker {
             node,
             members: state.members(),
             cluster: state.topic_defaults.clone(),
+            racks: Some(KnownRacks::of(state)),
         })
     }
 }
@@ -120,6 +125,16 @@ impl Defaults<'_> {
             config.set("flush.ms", Some(UNLIMITED));
         }
         config
+    }
+
+    /// Adds the default rotation of a topic that a Kafka client creates.
+    ///
+    /// With one replica, every node that a partition visits is one more whose loss takes a part of it, and `Metadata`
+    /// cannot name them. The replication factor decides, not the number of nodes, because a cluster can grow.
+    pub(crate) fn for_kafka(&self, settings: TopicSettings) -> TopicSettings {
+        let is_unreplicated = settings.replicas.or(self.cluster.replicas()) == Some(1);
+        let default = if is_unreplicated { Rotation::Never } else { Rotation::Load };
+        TopicSettings { rotation: settings.rotation.or(Some(default)), ..settings }
     }
 
     /// Returns the cluster's defaults for the topic setting `key` under the broker setting's `name`, in order of
@@ -152,7 +167,8 @@ pub(crate) fn alter(
         let Some(setting) = SETTINGS.iter().find(|setting| setting.name == change.name) else {
             return reject_unless_reset(change, "unknown topic setting; see docs/topic-settings.md");
         };
-        let value = setting.changed(change, || setting.value(&config, defaults).text, defaults.node)?;
+        let current = setting.value(&config, defaults).text;
+        let value = setting.changed(change, &current, defaults.node, defaults.racks.as_ref())?;
         setting.store(&mut config, value.as_deref(), defaults.node);
         Ok(())
     })?;
@@ -219,19 +235,23 @@ impl Setting {
     fn changed(
         &self,
         change: &Change<'_>,
-        current: impl FnOnce() -> String,
+        current: &str,
         node: &Config,
+        racks: Option<&KnownRacks>,
     ) -> Result<Option<String>, String> {
         let value = match (change.operation, change.value) {
             (Operation::Delete, _) => return Ok(None),
             (_, None) => return Err("the value must not be null".into()),
             (Operation::Set, Some(value)) => self.kind.normalize(value)?,
             (operation, Some(value)) if self.kind.is_list() => {
-                self.kind.normalize(&edit_list(&current(), operation, value))?
+                self.kind.normalize(&edit_list(current, operation, value))?
             }
             _ => return Err("only a list can be appended to or subtracted from".into()),
         };
         (self.check)(&value, node)?;
+        if let Some(racks) = racks.filter(|_| self.kind == Kind::Racks) {
+            racks.check(&value, current)?;
+        }
         Ok(Some(value))
     }
 

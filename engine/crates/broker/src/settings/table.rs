@@ -1,12 +1,12 @@
 //! The table of Kafka's topic settings. It drives validation, the reported values and `docs/topic-settings.md`.
 //!
-//! The names, types and bounds are those of Kafka 4.4. Only [`ROTATION`] is unknown to Kafka.
+//! The names, types and bounds are those of Kafka 4.4. Only [`ROTATION`] and [`LEADER_RACKS`] are unknown to Kafka.
 
 use std::str::FromStr;
 
 use walrus_common::types::{Durability, Rotation};
 use walrus_config::{CLIENT_FRAME_BYTES_MAX, Config};
-use walrus_metadata::state::{REPLICATION_FACTOR, ROTATION, SEGMENT_BYTES, TopicConfig};
+use walrus_metadata::state::{LEADER_RACKS, REPLICATION_FACTOR, ROTATION, SEGMENT_BYTES, TopicConfig};
 
 use super::kind::Kind;
 use super::{Defaults, Source};
@@ -114,14 +114,19 @@ pub(super) static SETTINGS: &[Setting] = &[
         )
         .derive(|topic, _| Some((topic.effective_segment_ms()?.to_string(), Source::Default))),
     setting(ROTATION, "", Kind::Word(&["load", "always", "never"]), "load")
-        .effect("When a partition moves: under pressure, also at every rollover, or only if a node fails or leaves.")
-        // Tools copy the settings whose source is the topic, and Kafka would reject this one. `always` does not count
-        // as one of them, because it is a default of `REGISTER`.
+        .effect(
+            "When a partition moves: under pressure, also at every rollover, or only if a node fails or leaves. A topic \
+             that is created with one replica defaults to `never`.",
+        )
+        // Tools copy the settings whose source is the topic, and Kafka would reject this one. So a value
+        // with which the topic was created counts as one of them only if it is no default of any request.
         .derive(|topic, _| match topic.rotation {
-            Rotation::Never => registered(Some(topic.rotation)),
+            Rotation::Never if topic.replicas > 1 => registered(Some(topic.rotation)),
             rotation => Some((rotation.to_string(), Source::Default)),
         })
         .only_per_topic(),
+    setting(LEADER_RACKS, "", Kind::Racks, "")
+        .effect("Leaders go to the first of these racks that has a running node. Empty allows all racks."),
     setting("min.insync.replicas", "min.insync.replicas", int(1), "2")
         .effect("Replicas that must store an `acks=all` write. A majority always must.")
         .derive(|topic, defaults| {

@@ -7,7 +7,14 @@ fn new_topic() -> TopicConfig {
 }
 
 fn of(node: &Config) -> Defaults<'_> {
-    Defaults { node, members: 3, cluster: TopicDefaults::default() }
+    Defaults { node, members: 3, cluster: TopicDefaults::default(), racks: Some(racks(&["a", "b"], 7)) }
+}
+
+fn racks(names: &[&str], level: u32) -> KnownRacks {
+    KnownRacks {
+        names: names.iter().map(|name| (*name).to_owned()).collect(),
+        level: walrus_common::level::Level(level),
+    }
 }
 
 fn changed(config: TopicConfig, name: &str, operation: Operation, value: &str) -> Result<TopicConfig, BrokerError> {
@@ -47,7 +54,7 @@ fn the_documentation_lists_every_setting() {
 #[test]
 fn every_default_is_reported_can_be_set_explicitly_and_can_be_removed_again() {
     // The default rotation depends on how the topic was created, and has a test of its own.
-    for Setting { name, default, .. } in SETTINGS.iter().filter(|setting| setting.name != "walrus.rotation") {
+    for Setting { name, default, .. } in SETTINGS.iter().filter(|setting| !setting.name.starts_with("walrus.")) {
         assert_eq!(reported(&new_topic(), name), ((*default).to_owned(), Source::Default), "{name}");
         let set = with(&[(*name, *default)]);
         assert_eq!(reported(&set, name), ((*default).to_owned(), Source::Topic), "{name}");
@@ -201,4 +208,33 @@ fn rotation_can_change_and_a_reset_restores_that_of_the_new_topic() {
 
     let reset = changed(fixed, "walrus.rotation", Operation::Delete, "").expect("is valid");
     assert_eq!(reported(&reset, "walrus.rotation"), ("always".to_owned(), Source::Default));
+}
+
+#[test]
+fn a_kafka_topic_that_is_created_with_one_replica_never_rotates_by_default() {
+    let node = Config::default();
+    let defaults = Defaults { members: 1, ..of(&node) };
+    let created = |replicas| defaults.new_topic(defaults.for_kafka(TopicSettings { replicas, ..Default::default() }));
+    assert_eq!(reported(&created(Some(1)), "walrus.rotation"), ("never".to_owned(), Source::Default));
+    // This topic has one replica only until the cluster grows.
+    assert_eq!(created(None).effective_rotation(), Rotation::Load);
+
+    let moving = changed(created(Some(1)), "walrus.rotation", Operation::Set, "load").expect("is valid");
+    assert_eq!(moving.effective_rotation(), Rotation::Load);
+    let reset = changed(moving, "walrus.rotation", Operation::Delete, "").expect("is valid");
+    assert_eq!(reset.effective_rotation(), Rotation::Never);
+}
+
+#[test]
+fn leader_racks_must_have_a_node_unless_the_topic_has_them_already() {
+    const NAME: &str = "walrus.leader.racks";
+    assert_eq!(reported(&with(&[(NAME, "b, a")]), NAME), ("b,a".to_owned(), Source::Topic));
+    assert!(["a,a", "a,,b", "c"].iter().all(|value| changed(with(&[]), NAME, Operation::Set, value).is_err()));
+
+    let known = racks(&["a", "b"], 7);
+    assert_eq!(known.check("a,c", ""), Err("no node is in rack `c`; the racks are a, b".to_owned()));
+    assert_eq!(known.check("a,c", "c"), Ok(()));
+    assert!(racks(&[], 7).check("a", "").is_err_and(|error| error.contains("--rack")));
+    assert!(racks(&["a"], 6).check("a", "").is_err_and(|error| error.contains("cluster upgrade")));
+    assert_eq!(racks(&["a"], 6).check("", ""), Ok(()));
 }

@@ -15,7 +15,6 @@ use walrus_common::records::kafka::{
     BatchBuilder, Decoder, EntireRecord, HEADER_BYTES, Header, Headers, RecordBatch, RecordReader, RecordView,
 };
 use walrus_common::types::{Offset, PartitionId, partition_name, split_partition};
-use walrus_config::Extension;
 use walrus_context::access::{Operation, Resource, Session};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_coordinators::groups::share::{Acquired, Cause, DeadRecords, Key};
@@ -74,7 +73,7 @@ async fn copy_from(broker: &Broker, source: &Arc<Partition>, dead: &DeadRecords)
     let bytes_max =
         target.append_rules().max_batch_bytes.map_or(broker.context.config.max_frame_bytes, |it| it as usize);
     let copied = Copied { finished: found.skipped, ..Copied::default() };
-    let has_all_headers = broker.context.config.groups.extensions.has(Extension::FullLetters);
+    let has_all_headers = broker.context.config.groups.has_extensions;
     let mut letters = Letters { dead, source, bytes_max, has_all_headers, batch: BatchBuilder::default(), copied };
     let mut is_complete = true;
     for batch in &found.chunks {
@@ -124,7 +123,7 @@ struct Letters<'a> {
     source: &'a Partition,
     /// The target's limit for a batch.
     bytes_max: usize,
-    /// See [`Extension::FullLetters`].
+    /// A letter also gets its record's headers and timestamp, which Kafka leaves out.
     has_all_headers: bool,
     batch: BatchBuilder,
     copied: Copied,

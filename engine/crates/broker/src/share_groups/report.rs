@@ -53,7 +53,7 @@ impl Broker {
         Member {
             id: described.id.clone(),
             client_id: described.member.client_id.clone(),
-            host: described.member.address.map(|address| address.to_string()).unwrap_or_default(),
+            host: described.member.address.map_or_default(|address| address.to_string()),
             assignment,
         }
     }

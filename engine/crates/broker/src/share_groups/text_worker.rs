@@ -119,7 +119,7 @@ impl TextWorker {
     pub async fn acknowledge(&mut self, name: &str, acks: Vec<Ack>) -> Result<(), BrokerError> {
         let partition = self.broker.log.partition(name).await?;
         // Do not reject a worker merely because it has not joined. It holds no locks, but its client may be repeating
-        // an accept after a reconnect, which succeeds if the record is already finished.
+        // an accept after a reconnect, which succeeds if the start offset has passed the record.
         if !self.has_joined() && !self.broker.may_have_share_groups().await.map_err(|error| explain(&error))? {
             return Err(BrokerError::new(ErrorKind::InvalidRecordState, "there is no such share group; TAKE first"));
         }

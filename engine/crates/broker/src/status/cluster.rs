@@ -1,12 +1,17 @@
 //! Collects the [`ClusterReport`], without visiting the healthy partitions.
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use serde::Serialize;
+use walrus_client::protocol::metrics::BALANCE_DELAY_MAX;
 use walrus_client::protocol::status::{ClusterReport, Contact, Member, NodeReport, Problem, problems};
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::types::NodeId;
+use walrus_common::types::{Exposure, NodeId};
+use walrus_config::Config;
 use walrus_context::access::{Operation, Resource, Session, topic_of};
 use walrus_context::error::BrokerError;
+use walrus_metadata::state::State;
 use walrus_partitions::in_sync::ReplicaStates;
 use walrus_raft::node_of;
 
@@ -110,8 +115,9 @@ impl Status {
                     is_cut_off: false,
                 }
             });
-            let nodes = nodes.collect();
+            let nodes: Vec<Member> = nodes.collect();
             let partitions = self.degraded.impaired(state, states);
+            let exposure = exposure(state, &nodes, &context.config);
             ClusterReport {
                 node_id: context.config.node_id,
                 stale,
@@ -122,7 +128,20 @@ impl Status {
                 slow_nodes,
                 failing_links,
                 partitions,
+                exposure,
             }
         })
     }
+}
+
+/// Counts the segments that the balancer cannot spread over the racks. All nodes should have the same flags, so this
+/// node's `config` stands for theirs.
+fn exposure(state: &State, members: &[Member], config: &Config) -> Exposure {
+    let is_balancing = Duration::from_millis(config.balance_delay_ms) <= BALANCE_DELAY_MAX;
+    state.rack_exposure(|node_id, segment| {
+        let Some(member) = members.iter().find(|member| member.node_id == node_id) else { return false };
+        let is_saturated = member.report().is_some_and(|report| report.pressure.is_high());
+        let takes_it = !segment.is_sealed() || (config.balance_bytes_per_second > 0 && !is_saturated);
+        is_balancing && takes_it && member.contact != Contact::Down && !member.excluded && !member.leaving
+    })
 }

@@ -7,8 +7,8 @@ use walrus_partitions::in_sync::ReplicaStates;
 
 use crate::partition_state::under_replicated_segments;
 
-/// The partitions that, according to the metadata, lack a leader or replicas, or have lost data. A caller that also
-/// locks the metadata must lock that first.
+/// The partitions that, according to the metadata, lack a leader or replicas, have lost data or are being
+/// reassigned. A caller that also locks the metadata must lock that first.
 #[derive(Default)]
 pub(super) struct DegradedPartitions(Mutex<PartitionIndex>);
 
@@ -41,13 +41,16 @@ impl DegradedPartitions {
             impaired.add(condition, || info.name());
         }
         degraded.iter().filter(|info| info.has_open_loss()).for_each(|info| impaired.lost.add(|| info.name()));
+        for info in degraded.iter().filter(|info| info.reassignment.is_some()) {
+            impaired.reassigning.add(|| info.name());
+        }
         impaired
     }
 
     fn list<'a>(&self, state: &'a State) -> Vec<&'a PartitionInfo> {
         let is_degraded = |info: &PartitionInfo| {
             let is_led = info.last().phase == Phase::Open && state.nodes.contains_key(&info.last().leader);
-            !is_led || info.losses > 0 || under_replicated_segments(state, info) > 0
+            !is_led || info.losses > 0 || info.reassignment.is_some() || under_replicated_segments(state, info) > 0
         };
         let mut index = self.0.lock();
         let ids = index.group(state, |info| is_degraded(info).then_some(())).values().flatten();

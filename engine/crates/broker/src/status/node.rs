@@ -8,7 +8,7 @@ use walrus_client::protocol::metrics::{BalanceMetrics, BrokerMetrics, NodeShare}
 use walrus_client::protocol::status::{GroupRow, NodeReport, RequestKind};
 use walrus_common::types::NodeId;
 use walrus_context::access::{Operation, Resource, Session, topic_of};
-use walrus_metadata::state::State;
+use walrus_metadata::state::{Incarnation, State};
 use walrus_partitions::in_sync::own_leaders;
 use walrus_partitions::transactions::unstable;
 use walrus_raft::RaftMetrics;
@@ -52,7 +52,8 @@ impl Status {
             bytes_out: counters.bytes_out.load(Ordering::Relaxed),
             // The simulation keeps its files on a real file system, whose free space would make no two runs alike.
             free_bytes: if cfg!(feature = "sim") { 0 } else { log.store().free_bytes() },
-            disk_write_blocked: log.store().health().write_error().is_some(),
+            disk_write_blocked: log.store().health().write_error().is_some()
+                || broker.context.metadata.has_log_failed(),
             stalled_ms: unstable.stalled_for.as_millis() as u64,
             damaged_coordinators: broker.transactions.damaged(),
             tiering_problem: self.tiering_metrics().problem,
@@ -90,6 +91,9 @@ impl Status {
         let totals = broker.context.metadata.view(|state| self.degraded.totals(state));
         let counters = &broker.counters;
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let incarnation_id = broker.context.metadata.incarnation_id();
+        let process = Incarnation { node_id: broker.context.config.node_id, incarnation_id };
+        let counts = broker.context.metadata.events().counts(process);
 
         BrokerMetrics {
             version: report.version.clone(),
@@ -117,6 +121,9 @@ impl Status {
             under_replicated_segments: totals.under_replicated as u64,
             unreadable_replicas: report.unreadable_replicas,
             data_loss_events: totals.losses,
+            recoveries: counts.recoveries,
+            leader_changes: counts.leader_changes,
+            peers: broker.log.led().links(),
             connections: report.connections,
             connections_max: broker.connections.limit() as u64,
             connections_refused: count(&counters.connections_rejected),
@@ -211,6 +218,7 @@ fn balance_metrics(broker: &Broker) -> BalanceMetrics {
         BalanceMetrics {
             handovers: balance.handovers.values().sum(),
             balanced_checks: balance.balanced_checks,
+            held_back_partitions: balance.held_back_partitions,
             delay_ms: broker.context.config.balance_delay_ms,
             moves_disabled: broker.context.config.balance_bytes_per_second == 0,
             moved_bytes: balance.moved_bytes,

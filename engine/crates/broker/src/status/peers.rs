@@ -123,7 +123,7 @@ impl Status {
             Request::Groups => Response::Groups(self.own_groups().await),
             Request::Members { group } => {
                 let described = async { self.broker.groups.of(&group).ok()?.describe(&group).await.ok() };
-                Response::Members(described.await.map(members).unwrap_or_default())
+                Response::Members(described.await.map_or_default(members))
             }
             Request::Timestamps(positions) => Response::Timestamps(self.read_timestamps(positions).await),
         }

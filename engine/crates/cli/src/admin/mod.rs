@@ -31,5 +31,5 @@ fn parse_reply<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
 fn did_you_mean<'a>(typo: &str, names: impl IntoIterator<Item = &'a str>) -> String {
     let scored = names.into_iter().map(|name| (strsim::jaro_winkler(typo, name), name));
     let best = scored.filter(|(score, _)| *score >= SIMILARITY_MIN).max_by(|a, b| a.0.total_cmp(&b.0));
-    best.map(|(_, name)| format!("did you mean `{}`? ", cell(name))).unwrap_or_default()
+    best.map_or_default(|(_, name)| format!("did you mean `{}`? ", cell(name)))
 }

@@ -36,6 +36,13 @@ pub(crate) enum To<'a> {
     Coordinator(&'a str),
 }
 
+/// A request of [`Cluster::send`] whose response has not been read.
+#[derive(Debug)]
+pub(crate) struct Sent {
+    addr: String,
+    version: i16,
+}
+
 /// Connections to the nodes of a cluster.
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -85,6 +92,37 @@ impl Cluster {
                 Ok(response)
             }),
         }
+    }
+
+    /// Sends a request to a node without waiting. Returns `None` if that has failed, or needs a new connection, which
+    /// [`Cluster::call`] opens. Before that call, all responses must be [received](Cluster::receive) or abandoned.
+    pub(crate) fn send<R: Request + Any>(&mut self, node: i32, request: &R) -> Option<Sent> {
+        let addr = self.nodes.get(&node)?.clone();
+        let connection = self.connections.get_mut(&addr).filter(|connection| !connection.is_expiring())?;
+        let Ok(version) = connection.send(request, &self.config) else {
+            self.connections.remove(&addr);
+            return None;
+        };
+        Some(Sent { addr, version })
+    }
+
+    /// Waits for a response. Those of one node must be received in the order of their requests.
+    pub(crate) fn receive<R: Request>(&mut self, sent: &Sent) -> Result<R::Response, KafkaError> {
+        let Sent { addr, version } = sent;
+        let closed = || KafkaError::Connection { addr: addr.clone(), error: std::io::ErrorKind::NotConnected.into() };
+        let mut connection = self.connections.remove(addr).ok_or_else(closed)?;
+        let response = connection.receive::<R>(*version, &self.config);
+        if response.is_ok() {
+            self.connections.insert(addr.clone(), connection);
+        } else {
+            self.failed.insert(addr.clone());
+        }
+        response
+    }
+
+    /// Closes the connections on which responses are due. Their requests may still take effect.
+    pub(crate) fn abandon_sent(&mut self) {
+        self.connections.retain(|_, connection| connection.is_idle());
     }
 
     /// Makes one attempt to send a request to the coordinator of a transactional id, for use inside [`Cluster::retry`].

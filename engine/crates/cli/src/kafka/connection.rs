@@ -37,7 +37,7 @@ const VERSION_LIMITS: [(ApiKey, i16); 7] = [
 /// A healthy node answers these from memory, so they get the short connect timeout and skip a stalled node quickly.
 const QUICK: [ApiKey; 4] = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::Metadata, ApiKey::FindCoordinator];
 
-/// How long a request waits for its response before a second connection checks that the node is still running.
+/// How long a request waits for the socket before a second connection checks that the node is still running.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum size of a response. The first bytes of other protocols, such as `HTTP`, read as a larger one.
@@ -64,7 +64,10 @@ pub(super) struct Connection {
     stream: ClientStream,
     addr: String,
     versions: Vec<ApiVersion>,
+    /// The correlation id of the latest request.
     correlation_id: i32,
+    /// Number of requests whose responses have not been read.
+    unanswered: i32,
     /// Shortly before the end of the session, if it has one.
     replace_at: Option<Instant>,
 }
@@ -80,7 +83,7 @@ fn open_socket(addr: &str, config: &ClientConfig) -> io::Result<ClientStream> {
         None => result?.into(),
     };
     stream.socket().set_nodelay(true)?;
-    stream.socket().set_write_timeout(Some(config.request_timeout))?;
+    stream.socket().set_write_timeout(Some(PROBE_INTERVAL.min(config.request_timeout)))?;
     Ok(stream)
 }
 
@@ -183,7 +186,8 @@ impl Connection {
             _ => KafkaError::Connect { addr: addr.into(), error },
         })?;
         let versions = vec![ApiVersion::default().with_api_key(ApiKey::ApiVersions as i16)];
-        let mut connection = Connection { stream, addr: addr.into(), versions, correlation_id: 0, replace_at: None };
+        let mut connection =
+            Connection { stream, addr: addr.into(), versions, correlation_id: 0, unanswered: 0, replace_at: None };
         let response = connection.call(&ApiVersionsRequest::default(), config)?;
         check(response.error_code, None)?;
         connection.versions = response.api_keys;
@@ -196,6 +200,18 @@ impl Connection {
         request: &R,
         config: &ClientConfig,
     ) -> Result<R::Response, KafkaError> {
+        assert!(self.is_idle(), "the next response belongs to an earlier request");
+        let version = self.send(request, config)?;
+        self.receive::<R>(version, config)
+    }
+
+    /// Returns true if all responses have been read.
+    pub(super) fn is_idle(&self) -> bool {
+        self.unanswered == 0
+    }
+
+    /// Sends a request, and returns its version. The connection is unusable after an error.
+    pub(super) fn send<R: Request + Any>(&mut self, request: &R, config: &ClientConfig) -> Result<i16, KafkaError> {
         let mut version = self.version::<R>()?;
         if (request as &dyn Any)
             .downcast_ref::<FindCoordinatorRequest>()
@@ -211,29 +227,43 @@ impl Connection {
         }
 
         let frame = self.encode(request, version)?;
+        self.unanswered += 1;
+        self.write_request(&frame, config).map_err(|error| self.failed(error))?;
+        Ok(version)
+    }
+
+    /// Waits for the response to the oldest unanswered request. The connection is unusable after an error.
+    pub(super) fn receive<R: Request>(
+        &mut self,
+        version: i16,
+        config: &ClientConfig,
+    ) -> Result<R::Response, KafkaError> {
         let is_quick = QUICK.iter().any(|&key| key as i16 == R::KEY);
-        let mut body = self.exchange(&frame, is_quick, config).map_err(|error| {
-            let error = match error.kind() {
-                io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
-                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the broker closed the connection"),
-                io::ErrorKind::InvalidData if self.stream.is_tls() => return tls_failed(&self.addr, &error),
-                io::ErrorKind::Unsupported => {
-                    return KafkaError::Security(format!("{} accepts only TLS connections{ADD_TLS}", self.addr));
-                }
-                _ => error,
-            };
-            KafkaError::Connection { addr: self.addr.clone(), error }
-        })?;
+        let mut body = self.read_response(is_quick, config).map_err(|error| self.failed(error))?;
+        self.unanswered -= 1;
 
         let invalid = |cause: String| {
             KafkaError::Protocol(format!("invalid response from {}: {cause}; check that it is a broker", self.addr))
         };
         let header = ResponseHeader::decode(&mut body, R::Response::header_version(version))
             .map_err(|error| invalid(error.to_string()))?;
-        if header.correlation_id != self.correlation_id {
+        if header.correlation_id != self.correlation_id.wrapping_sub(self.unanswered) {
             return Err(invalid("wrong correlation id".into()));
         }
         R::Response::decode(&mut body, version).map_err(|error| invalid(error.to_string()))
+    }
+
+    fn failed(&self, error: io::Error) -> KafkaError {
+        let error = match error.kind() {
+            io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
+            io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the broker closed the connection"),
+            io::ErrorKind::InvalidData if self.stream.is_tls() => return tls_failed(&self.addr, &error),
+            io::ErrorKind::Unsupported => {
+                return KafkaError::Security(format!("{} accepts only TLS connections{ADD_TLS}", self.addr));
+            }
+            _ => error,
+        };
+        KafkaError::Connection { addr: self.addr.clone(), error }
     }
 
     /// Returns the highest version of the API that both sides support.
@@ -268,13 +298,20 @@ impl Connection {
         Ok(frame)
     }
 
-    /// Returns the first byte of a response that may take long. A frozen node keeps its connections open, so only a
-    /// probe tells it from a slow one before the request timeout.
-    fn await_response(&mut self, config: &ClientConfig) -> io::Result<u8> {
+    /// Repeats an `operation` whose socket times out after [`PROBE_INTERVAL`]. A frozen node keeps its connections
+    /// open, so only a probe tells it from a slow one before the request timeout.
+    fn with_probes<T>(
+        &mut self,
+        config: &ClientConfig,
+        mut operation: impl FnMut(&mut ClientStream) -> io::Result<T>,
+    ) -> io::Result<T> {
         let started = Instant::now();
-        let mut first = [0];
-        self.stream.socket().set_read_timeout(Some(PROBE_INTERVAL.min(config.request_timeout)))?;
-        while let Err(error) = self.stream.read_exact(&mut first) {
+        loop {
+            let error = match operation(&mut self.stream) {
+                Ok(value) => return Ok(value),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => error,
+            };
             if !is_timeout(&error) || started.elapsed() >= config.request_timeout {
                 return Err(error);
             }
@@ -285,16 +322,24 @@ impl Connection {
                 return Err(error);
             }
         }
-        Ok(first[0])
+    }
+
+    fn write_request(&mut self, mut frame: &[u8], config: &ClientConfig) -> io::Result<()> {
+        while !frame.is_empty() {
+            match self.with_probes(config, |stream| stream.write(frame))? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                written => frame = &frame[written..],
+            }
+        }
+        self.with_probes(config, Write::flush)
     }
 
     /// Fails with `Unsupported` if the answer is a TLS alert, which is how a TLS port answers plaintext.
-    fn exchange(&mut self, frame: &[u8], is_quick: bool, config: &ClientConfig) -> io::Result<Bytes> {
-        self.stream.write_all(frame)?;
-        self.stream.flush()?;
+    fn read_response(&mut self, is_quick: bool, config: &ClientConfig) -> io::Result<Bytes> {
         let mut prefix = [0; 4];
         if !is_quick {
-            prefix[0] = self.await_response(config)?;
+            self.stream.socket().set_read_timeout(Some(PROBE_INTERVAL.min(config.request_timeout)))?;
+            self.with_probes(config, |stream| stream.read_exact(&mut prefix[..1]))?;
         }
         // A running node does not pause within a response.
         self.stream.socket().set_read_timeout(Some(config.connect_timeout))?;

@@ -1,4 +1,4 @@
-//! A small blocking Kafka client: one connection per node, and one request at a time.
+//! A small blocking Kafka client: one connection per node, and one request at a time except for `Produce`.
 //!
 //! Requests name their topics and address one group; see `VERSION_LIMITS` in `connection.rs`.
 
@@ -14,7 +14,7 @@ use kafka_protocol::messages::TopicName;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::protocol::StrBytes;
 
-pub(crate) use cluster::{Cluster, To, by_leader};
+pub(crate) use cluster::{Cluster, Sent, To, by_leader};
 pub(crate) use connection::Mechanism;
 pub(crate) use coordinators::group_coordinators;
 pub(crate) use error::{Backoff, KafkaError, check, retry_delay};

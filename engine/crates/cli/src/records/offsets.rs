@@ -118,7 +118,8 @@ pub(super) fn commit_topics<'a>(
     result.map_err(|error| match error.code() {
         Some(ResponseError::UnknownMemberId) => has_members(group),
         Some(ResponseError::GroupIdNotFound) => Failure::Refused(format!(
-            "`{group}` is a share group, which commits no offsets; read it with `consume --share`, or delete it"
+            "`{group}` is a share group, which commits no offsets; read it with `consume --share`, or delete it and \
+             reset its settings"
         )),
         _ => error.into(),
     })
@@ -130,7 +131,7 @@ pub(super) fn require_idle(cluster: &mut Cluster, group: &str) -> Result<(), Fai
     let response = cluster.call(To::Coordinator(group), &request)?;
     let mut is_idle = response.groups.iter().all(|group| group.members.is_empty());
     if response.groups.iter().any(|group| group.error_code == ResponseError::GroupIdNotFound.code()) {
-        // That request may describe only classic groups.
+        // That request describes only classic groups.
         let request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![text(group).into()]);
         is_idle = cluster.call(To::Coordinator(group), &request)?.groups.iter().all(|group| group.members.is_empty());
     }

@@ -14,7 +14,7 @@ use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::{BatchBuilder, Compressor, HEADER_BYTES, Headers, RecordView};
 
 use super::input::{Input, Lines, parse_json};
-use super::writer::{REQUEST_BYTES, REQUEST_OVERHEAD_BYTES, Writer};
+use super::writer::{Batch, REQUEST_BYTES, REQUEST_OVERHEAD_BYTES, Writer};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, settings};
 use crate::output;
@@ -114,9 +114,10 @@ impl ProduceArgs {
             producer.push(self.partition, &template)
         };
         // The records before an invalid line are sent, so that the user can continue from that line.
-        let result = producer.flush().map_err(Failure::from).and(result);
+        let result = producer.flush().and_then(|()| producer.drain()).map_err(Failure::from).and(result);
 
-        let records = output::count(producer.acknowledged, "record");
+        let acknowledged = &producer.writer.acknowledged;
+        let records = output::count(acknowledged.records, "record");
         if let Err(failure) = result {
             let outcome = if producer.has_failed { "acknowledged, and more may be stored" } else { "produced" };
             return Err(if self.reads_stdin() {
@@ -126,10 +127,11 @@ impl ProduceArgs {
             });
         }
 
-        let mut fields = json!({ "topic": self.topic, "records": producer.acknowledged });
+        let mut fields = json!({ "topic": self.topic, "records": acknowledged.records });
         let mut message = format!("produced {records}");
-        let (partition, offset) = producer.last_batch;
-        if producer.acknowledged == 1 && offset >= 0 {
+        if acknowledged.records == 1
+            && let Some((&partition, &Range { start: offset @ 0.., .. })) = acknowledged.offsets.first_key_value()
+        {
             fields["partition"] = partition.into();
             fields["offset"] = offset.into();
             message += &format!(" to partition {partition} at offset {offset}");
@@ -149,6 +151,11 @@ impl ProduceArgs {
             let pushed = match lines.next(producer.deadline) {
                 Err(error) => return Err(Failure::File { path: "stdin".into(), error }),
                 Ok(Input::End) => return Ok(()),
+                // Wait for the responses only once the input has paused again. A pipe is often empty for a moment.
+                Ok(Input::Pause) if producer.pending.is_empty() => {
+                    producer.drain()?;
+                    continue;
+                }
                 Ok(Input::Pause) => {
                     producer.flush()?;
                     continue;
@@ -204,19 +211,14 @@ pub(super) struct Producer<'a> {
     epoch: i16,
     limits: SizeLimits,
     compressor: Option<Compressor>,
-    /// The number of records that each partition has acknowledged.
+    /// The number of records that have been sent to each partition.
     sequences: Vec<u64>,
     pending: BTreeMap<i32, BatchBuilder>,
     pending_bytes: usize,
-    /// When the pending records must be sent, if there are any.
+    /// When the pending records must be sent, or else when the responses should be read.
     deadline: Option<Instant>,
     /// Selects the partition of records without a key. It changes with each request.
     turn: usize,
-    acknowledged: u64,
-    /// Partition and base offset of the latest acknowledged batch.
-    last_batch: (i32, i64),
-    /// The offsets that span each partition's acknowledged batches. They start at −1 if one's offset is unknown.
-    written: BTreeMap<i32, Range<i64>>,
     /// Whether sending has failed, as opposed to the input being invalid.
     has_failed: bool,
 }
@@ -242,9 +244,6 @@ impl<'a> Producer<'a> {
             deadline: None,
             // Each invocation has another id, so that single records are spread over the partitions too.
             turn: identity.producer_id.0 as usize,
-            acknowledged: 0,
-            last_batch: (0, -1),
-            written: BTreeMap::new(),
             has_failed: false,
         })
     }
@@ -269,6 +268,9 @@ impl<'a> Producer<'a> {
             let hash = record.key.map_or(self.turn, |key| (murmur2(key) & 0x7fff_ffff) as usize);
             (hash % self.sequences.len()) as i32
         });
+        if self.pending.is_empty() {
+            self.deadline = Some(Instant::now() + LINGER);
+        }
         let batch = self.pending.entry(partition).or_insert_with(|| {
             self.pending_bytes += PARTITION_OVERHEAD_BYTES;
             BatchBuilder::default()
@@ -276,41 +278,42 @@ impl<'a> Producer<'a> {
         let before = batch.records().len();
         batch.push(record);
         self.pending_bytes += batch.records().len() - before;
-        self.deadline.get_or_insert_with(|| Instant::now() + LINGER);
         Ok(())
     }
 
-    pub(super) fn flush(&mut self) -> Result<(), KafkaError> {
+    /// Sends the pending records, without waiting for their acknowledgement.
+    fn flush(&mut self) -> Result<(), KafkaError> {
         let pending = std::mem::take(&mut self.pending);
         if pending.is_empty() {
             return Ok(());
         }
         self.pending_bytes = 0;
-        self.deadline = None;
         self.turn = self.turn.wrapping_add(1);
-        let batches = pending.iter().map(|(&partition, batch)| {
-            let mut batch = batch.finish(self.id, self.epoch, self.sequences[partition as usize]);
+
+        let batches = pending.into_iter().map(|(partition, batch)| {
+            let sequence = &mut self.sequences[partition as usize];
+            let mut bytes = batch.finish(self.id, self.epoch, *sequence);
+            *sequence += batch.count();
             if let Some(compressor) = &mut self.compressor {
-                batch = compressor.compress(batch).expect("a codec fails only without memory");
+                bytes = compressor.compress(bytes).expect("a codec fails only without memory");
             }
-            (partition, batch.into())
+            (partition, Batch { bytes: bytes.into(), records: batch.count() })
         });
-        let result = self.writer.send(batches.collect_ordered(), |partition, offset| {
-            let count = pending[&partition].count();
-            self.sequences[partition as usize] += count;
-            self.acknowledged += count;
-            self.last_batch = (partition, offset);
-            let written = self.written.entry(partition).or_insert(offset..offset);
-            *written = written.start.min(offset)..offset + count as i64;
-        });
-        self.has_failed = result.is_err();
-        result
+        let result = self.writer.send(batches.collect_ordered());
+        self.deadline = Some(Instant::now() + LINGER);
+        result.inspect_err(|_| self.has_failed = true)
+    }
+
+    /// Waits until the records that were sent are acknowledged.
+    fn drain(&mut self) -> Result<(), KafkaError> {
+        self.deadline = None;
+        self.writer.drain().inspect_err(|_| self.has_failed = true)
     }
 
     /// Sends the pending records, and waits until all records are durable.
     pub(super) fn fsync(mut self) -> Result<(), KafkaError> {
         self.flush()?;
-        self.written.into_iter().try_for_each(|(partition, offsets)| self.writer.fsync(partition, offsets))
+        self.writer.fsync()
     }
 }
 

@@ -72,7 +72,7 @@ impl ShareConsumer<'_> {
             let place =
                 Place { topic: self.topic, partition: delivery.partition as i32, offset: delivery.offset as i64 };
             let record = RecordView { value: Some(&delivery.value), ..RecordView::default() };
-            let decoded = self.schemas.as_mut().map(|schemas| schemas.decode(place, &record)).unwrap_or_default();
+            let decoded = self.schemas.as_mut().map_or_default(|schemas| schemas.decode(place, &record));
             out.clear();
             self.printer.print_delivery(&mut out, place, delivery, &record, &decoded)?;
             stdout.write_all(&out)?;

@@ -159,7 +159,7 @@ fn owned(pairs: &[(&str, &str)]) -> Vec<Candidate> {
 }
 
 fn text(help: Option<&clap::builder::StyledStr>) -> String {
-    help.map(ToString::to_string).unwrap_or_default()
+    help.map_or_default(ToString::to_string)
 }
 
 fn topic_names(session: &mut Session) -> Result<Vec<String>, Failure> {

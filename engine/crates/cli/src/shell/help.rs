@@ -37,7 +37,7 @@ pub(super) fn help(verb: Option<Verb>, color: bool) -> String {
         if let Some(verb) = protocol_verb(name) {
             row(verb.name(), usage(verb), verb.help());
         } else {
-            let mut about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let mut about = command.get_about().map_or_default(ToString::to_string);
             about.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
             row(name, &format!("{name} {}", subcommand_names(command)), &about);
         }

@@ -1,7 +1,10 @@
 //! The object `walrus` in the reply to `METRICS`. The field names are a public interface.
 #![expect(missing_docs, reason = "the reference of the metrics describes the fields")]
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
+use walrus_common::causes::{LeaderChangeCause, RecoveryCause};
 use walrus_common::histogram::HistogramSnapshot;
 use walrus_common::types::{Delays, DiskUsage, NodeId};
 
@@ -38,6 +41,15 @@ pub struct BrokerMetrics {
     pub under_replicated_segments: u64,
     pub unreadable_replicas: u64,
     pub data_loss_events: u64,
+    /// The open segments whose recovery has begun on this node since it started.
+    #[serde(default)]
+    pub recoveries: BTreeMap<RecoveryCause, u64>,
+    /// The times that this node has taken over a partition from another since it started.
+    #[serde(default)]
+    pub leader_changes: BTreeMap<LeaderChangeCause, u64>,
+    /// The replication streams from this node that are connected.
+    #[serde(default)]
+    pub peers: Vec<PeerLink>,
     pub connections: u64,
     pub connections_max: u64,
     pub connections_refused: u64,
@@ -67,6 +79,16 @@ pub struct BrokerMetrics {
     pub tiering: TieringMetrics,
     /// What the node's health depends on.
     pub report: NodeReport,
+}
+
+/// The replication stream to a node that follows this one, or has done so.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct PeerLink {
+    pub node_id: NodeId,
+    /// As TCP measures it. `None` on other systems than Linux.
+    pub round_trip_us: Option<u64>,
+    /// Bytes in the stream's queue and its socket. A follower that catches up from the files lacks more than these.
+    pub queued_bytes: u64,
 }
 
 /// One node's part in tiered storage. The sizes and the age cover the partitions that it leads, and the counters the
@@ -100,12 +122,18 @@ pub struct UserUsage {
     pub used: u64,
 }
 
+/// A longer `--balance-delay-ms` counts as turning balancing off.
+pub const BALANCE_DELAY_MAX: std::time::Duration = std::time::Duration::from_secs(3600);
+
 /// How even the cluster is, and what this node has done about it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct BalanceMetrics {
     pub handovers: u64,
     /// Number of times that this node, as the Raft leader, found no open segment to move.
     pub balanced_checks: u64,
+    /// Number of partitions that the last such check would have moved, had it ignored pressure and slow links.
+    #[serde(default)]
+    pub held_back_partitions: u64,
     /// This node's `--balance-delay-ms`.
     pub delay_ms: u64,
     /// Whether this node's `--balance-bytes-per-second` is 0.

@@ -10,6 +10,7 @@ use std::io;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::os::fd::AsFd;
+use std::time::Duration;
 
 #[cfg(not(feature = "sim"))]
 pub use real::{
@@ -124,6 +125,18 @@ pub fn try_write_prefix(stream: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
     stream.try_write(bytes)
 }
 
+/// Keeps the kernel from holding more than about 128 KiB that it has not sent yet (`TCP_NOTSENT_LOWAT`). That does not
+/// limit the bytes in flight. Errors are ignored.
+///
+/// Otherwise the socket of a full link takes megabytes at once. Nothing could pass those, and the writer would see no
+/// progress while they drain.
+pub fn limit_unsent(stream: &TcpStream) {
+    #[cfg(all(target_os = "linux", not(feature = "sim")))]
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 << 10);
+    #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
+    let _ = stream;
+}
+
 /// Sets `TCP_CORK`, which makes consecutive sends share packets. Clearing it sends the last partial packet.
 pub fn set_cork(stream: &TcpStream, is_corked: bool) -> io::Result<()> {
     #[cfg(all(target_os = "linux", not(feature = "sim")))]
@@ -132,6 +145,46 @@ pub fn set_cork(stream: &TcpStream, is_corked: bool) -> io::Result<()> {
     {
         let _ = (stream, is_corked);
         Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+/// What the kernel knows about the sending side of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SendState {
+    /// The smoothed round trip, which includes the queues of the network.
+    pub round_trip: Duration,
+    /// Bytes that were written to the socket, and that the other host has not acknowledged.
+    pub unacknowledged_bytes: u64,
+}
+
+/// Returns `None` on an error, on other systems than Linux, and in the simulation.
+pub fn send_state(stream: &TcpStream) -> Option<SendState> {
+    #[cfg(all(target_os = "linux", not(feature = "sim")))]
+    {
+        use std::os::fd::AsRawFd;
+
+        let socket = stream.as_raw_fd();
+        // SAFETY: the struct has only integers.
+        let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+        let mut length = size_of_val(&info) as libc::socklen_t;
+        let value = (&raw mut info).cast();
+        // SAFETY: the descriptor is open, and `value` points to `length` bytes.
+        if unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut length) } != 0 {
+            return None;
+        }
+
+        let mut queued: libc::c_int = 0;
+        // SAFETY: the descriptor is open, and this request writes one `c_int`.
+        if unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut queued) } != 0 {
+            return None;
+        }
+        let round_trip = Duration::from_micros(info.tcpi_rtt.into());
+        Some(SendState { round_trip, unacknowledged_bytes: queued.try_into().ok()? })
+    }
+    #[cfg(not(all(target_os = "linux", not(feature = "sim"))))]
+    {
+        let _ = stream;
+        None
     }
 }
 

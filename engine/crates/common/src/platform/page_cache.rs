@@ -2,11 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::memory::MemoryLimit;
 
 const MILLION: u64 = 1_000_000;
+/// The layout of a block device's statistics, from the kernel's `Documentation/block/stat.rst`.
+const WRITTEN_SECTORS_FIELD: usize = 6;
+const SECTOR_BYTES: u64 = 512;
 
 /// The amounts of dirty data, in bytes, at which the kernel starts writeback by itself (`vm.dirty_background_*`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,13 +35,56 @@ pub fn writeback_thresholds(dir: &Path, memory: MemoryLimit) -> Option<Threshold
 
 /// Returns the share of the machine's thresholds that the device under `dir` may use, in parts per million.
 fn device_share_ppm(dir: &Path) -> Option<u64> {
-    let device = std::path::absolute(dir).ok()?.ancestors().find_map(|dir| fs::metadata(dir).ok())?.dev();
-    let device = format!("/sys/dev/block/{}:{}", rustix::fs::major(device as _), rustix::fs::minor(device as _));
+    let device = device_dir(dir)?;
     // A partition has the limit of its disk. Before Linux 6.2, that is only available in percent.
     ["bdi", "../bdi"].into_iter().find_map(|bdi| {
         let in_percent = || Some(number(&format!("{device}/{bdi}/max_ratio"))? * (MILLION / 100));
         number(&format!("{device}/{bdi}/max_ratio_fine")).or_else(in_percent)
     })
+}
+
+/// Returns the directory in sysfs of the device under `dir`. It does not exist if the file system has no single device.
+fn device_dir(dir: &Path) -> Option<String> {
+    let device = std::path::absolute(dir).ok()?.ancestors().find_map(|dir| fs::metadata(dir).ok())?.dev();
+    Some(format!("/sys/dev/block/{}:{}", rustix::fs::major(device as _), rustix::fs::minor(device as _)))
+}
+
+/// The kernel's count of the bytes that have reached a device, whichever process wrote them.
+#[derive(Debug)]
+pub enum WriteCounter {
+    /// The path of a block device's statistics.
+    Device(PathBuf),
+    /// The writeback of the whole machine. It stands in on btrfs, overlayfs and NFS, which name no device.
+    Machine,
+}
+
+impl WriteCounter {
+    /// Returns the counter for the files in `dir`, which need not exist yet.
+    pub fn of(dir: &Path) -> Self {
+        let statistics = device_dir(dir).map(|device| Path::new(&device).join("stat"));
+        statistics.filter(|path| path.exists()).map_or(Self::Machine, Self::Device)
+    }
+
+    /// Returns the bytes that were written since some fixed time. Does not wait for the device, even if that hangs.
+    pub fn bytes(&self) -> Option<u64> {
+        match self {
+            Self::Device(path) => {
+                let text = fs::read_to_string(path).ok()?;
+                let sectors: u64 = text.split_whitespace().nth(WRITTEN_SECTORS_FIELD)?.parse().ok()?;
+                Some(sectors * SECTOR_BYTES)
+            }
+            Self::Machine => {
+                let text = fs::read_to_string("/proc/vmstat").ok()?;
+                let pages: u64 = text.lines().find_map(|line| line.strip_prefix("nr_written "))?.parse().ok()?;
+                Some(pages * page_bytes() as u64)
+            }
+        }
+    }
+}
+
+pub(super) fn page_bytes() -> usize {
+    // SAFETY: `sysconf` takes no pointers.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }
 
 fn number(path: &str) -> Option<u64> {
@@ -64,5 +110,18 @@ mod tests {
     fn linux_reports_its_thresholds_and_dirty_data() {
         let thresholds = writeback_thresholds(Path::new("missing"), MemoryLimit::ASSUMED).expect("procfs is mounted");
         assert!(thresholds.process <= thresholds.machine && dirty_bytes().is_some());
+    }
+
+    #[test]
+    fn a_file_system_without_a_device_gets_the_counter_of_the_machine() {
+        let counter = WriteCounter::of(Path::new("/proc"));
+        assert!(matches!(counter, WriteCounter::Machine) && counter.bytes().is_some());
+    }
+
+    #[test]
+    fn the_counter_of_a_device_is_its_written_sectors() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        fs::write(&file, "   11 12 13 14   15 16 2048 18 0 20 21\n").expect("is writable");
+        assert_eq!(WriteCounter::Device(file.path().to_owned()).bytes(), Some(1 << 20));
     }
 }

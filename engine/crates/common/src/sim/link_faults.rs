@@ -8,6 +8,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use super::bandwidth::Flow;
+
 /// The port on which every simulated node listens for the others.
 pub const PEER_PORT: u16 = 6000;
 
@@ -53,7 +55,7 @@ pub fn take_bytes(address: IpAddr) -> usize {
 }
 
 fn faults_of(address: IpAddr) -> LinkFaults {
-    MACHINES.with_borrow(|machines| machines.get(&address).map(|machine| machine.faults).unwrap_or_default())
+    MACHINES.with_borrow(|machines| machines.get(&address).map_or_default(|machine| machine.faults))
 }
 
 /// Returns the rule that stops a new connection, if any.
@@ -68,16 +70,19 @@ pub(super) struct Path {
     ends: Option<[IpAddr; 2]>,
     opened_at: Duration,
     is_blocked: bool,
+    pub(super) flow: Flow,
 }
 
 impl Path {
     pub(super) fn new(ends: Option<[SocketAddr; 2]>) -> Self {
         let ends = ends.filter(|ends| ends.iter().any(|end| end.port() == PEER_PORT));
-        Path { ends: ends.map(|ends| ends.map(|end| end.ip())), opened_at: super::elapsed(), is_blocked: false }
+        let ends = ends.map(|ends| ends.map(|end| end.ip()));
+        Path { ends, opened_at: super::elapsed(), is_blocked: false, flow: Flow::new(ends) }
     }
 
     /// Returns false if a write of this size is lost, and an error if the connection was reset.
     pub(super) fn carries(&mut self, bytes: usize) -> io::Result<bool> {
+        self.flow.charge(bytes);
         MACHINES.with_borrow_mut(|machines| {
             for end in self.ends.into_iter().flatten() {
                 let Some(machine) = machines.get_mut(&end) else { continue };

@@ -12,6 +12,7 @@
 //! Everything runs on one thread and uses neither the system clock nor system randomness. A seed therefore always
 //! produces the same run, which [`trace`] makes it possible to verify.
 
+pub mod bandwidth;
 pub mod disk_latency;
 pub mod fence_check;
 pub mod link_faults;
@@ -20,6 +21,7 @@ pub mod pressure;
 pub mod random;
 pub mod steps;
 pub mod trace;
+pub mod uses;
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -172,7 +172,8 @@ impl TcpStream {
 
     /// Polls until the stream can accept data.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let inner = self.lock();
+        let mut inner = self.lock();
+        ready!(inner.path.flow.poll_allowance(cx));
         let writable = pin!(inner.stream.writable());
         writable.poll(cx)
     }
@@ -209,6 +210,12 @@ impl TcpStream {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
         let mut inner = self.lock();
+        let allowance = inner.path.flow.allowance();
+        if allowance == 0 {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+
+        let bytes = &bytes[..bytes.len().min(allowance)];
         if !inner.path.carries(bytes.len())? {
             return Ok(bytes.len());
         }
@@ -286,6 +293,7 @@ impl AsyncRead for TcpStream {
 impl AsyncWrite for TcpStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let inner = self.get_mut().get_mut();
+        let bytes = &bytes[..bytes.len().min(ready!(inner.path.flow.poll_allowance(cx)))];
         if !inner.path.carries(bytes.len())? {
             return Poll::Ready(Ok(bytes.len()));
         }
@@ -312,6 +320,7 @@ pub struct OwnedWriteHalf {
 
 impl AsyncWrite for OwnedWriteHalf {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let bytes = &bytes[..bytes.len().min(ready!(self.path.flow.poll_allowance(cx)))];
         if !self.path.carries(bytes.len())? {
             return Poll::Ready(Ok(bytes.len()));
         }

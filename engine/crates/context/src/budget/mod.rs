@@ -165,7 +165,7 @@ impl Budget {
         // Add to the user's sum before the total. Otherwise two threads of one user could both pass the check with the
         // same `held`, and together exceed the user's share.
         let held = if self.user.is_some() { self.held.fetch_add(amount, Relaxed) } else { 0 };
-        if self.total.used.fetch_update(Relaxed, Relaxed, |used| grow(held, used)).is_ok() {
+        if self.total.used.try_update(Relaxed, Relaxed, |used| grow(held, used)).is_ok() {
             return Some(Reservation { budget: Arc::clone(self), amount, items: 0 });
         }
         if self.user.is_some() {

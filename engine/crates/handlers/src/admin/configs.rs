@@ -323,6 +323,6 @@ fn type_code(kind: Kind) -> i8 {
         Kind::Int(..) => 3,
         Kind::Long(_) => 5,
         Kind::Ratio => 6,
-        Kind::Words(_) | Kind::Replicas => 7,
+        Kind::Words(_) | Kind::Replicas | Kind::Racks => 7,
     }
 }

@@ -45,7 +45,7 @@ pub(crate) async fn describe_producers<'a>(
                 Ok(name) => describe(log, name, partition_index).await,
                 Err(denial) => Err(denial.clone()),
             };
-            let active_producers = described.as_mut().map(std::mem::take).unwrap_or_default();
+            let active_producers = described.as_mut().map_or_default(std::mem::take);
             listed += if described.is_ok() { active_producers.len() } else { PRODUCERS_PER_ERROR };
             let (error_code, error_message) = code_and_message(described.map(drop));
             partitions.push(DescribeProducersPartitionResponse {

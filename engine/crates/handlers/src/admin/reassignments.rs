@@ -1,22 +1,26 @@
 //! The admin APIs that move leaders and replicas: `ElectLeaders` and partition reassignments.
 //!
 //! The cluster elects leaders and places replicas by itself. A partition has no preferred leader other than its current
-//! one, and a reassignment is complete when its request returns: see [`walrus_broker::reassign`].
+//! one. [`walrus_broker::reassign`] describes reassignments.
+
+use std::collections::BTreeSet;
 
 use walrus_broker::Broker;
-use walrus_broker::reassign::{Assignment, reassign};
+use walrus_broker::reassign::{Assignment, cancel, reassign};
+use walrus_common::collections::CollectOrdered;
 use walrus_common::types::NodeId;
 use walrus_context::access::{Session, audit};
 use walrus_context::error::ErrorKind;
-use walrus_metadata::state::{PartitionInfo, Phase, State};
+use walrus_metadata::state::{PartitionInfo, Phase, Reassignment, State};
 use walrus_server::kafka::errors::{ApiError, Code, admin_code, api_error, code_and_message};
 use walrus_server::kafka::handler::RequestContext;
 use walrus_server::kafka::messages::partitions::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ElectLeadersRequest, ElectLeadersResponse,
     ElectionResult, ElectionTopic, ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
-    ReassignablePartition, ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
-    ReplicaElectionResult,
+    OngoingPartitionReassignment, OngoingTopicReassignment, ReassignablePartition, ReassignablePartitionResponse,
+    ReassignableTopic, ReassignableTopicResponse, ReplicaElectionResult,
 };
+use walrus_server::kafka::wire::broker_id;
 
 use crate::requirement::Reject;
 
@@ -89,13 +93,17 @@ pub(crate) async fn alter_reassignments<'a>(
     for topic in &topics {
         let done = alter(broker, session, topic, allow_replication_factor_change).await;
         let (error_code, error_message) = code_and_message(done);
+        let cancelled = cancel_unlisted(broker, session, topic).await;
         let partitions = topic.partitions.iter().map(|&ReassignablePartition { partition_index, ref replicas }| {
             let exists = broker.context.metadata.view(|state| find(state, topic.name, partition_index).is_some());
             let (error_code, error_message) = match replicas {
                 _ if !exists => (Code::UnknownTopicOrPartition, None),
                 Some(_) => (error_code, error_message.clone()),
-                // A null replica list asks to cancel a reassignment, but none is ever in progress.
-                None => (Code::NoReassignmentInProgress, None),
+                None => match &cancelled {
+                    Ok(indexes) if indexes.contains(&(partition_index as u32)) => (Code::None, None),
+                    Ok(_) => (Code::NoReassignmentInProgress, None),
+                    Err(error) => code_and_message(Err(error.clone())),
+                },
             };
             ReassignablePartitionResponse { partition_index, error_code, error_message }
         });
@@ -104,12 +112,57 @@ pub(crate) async fn alter_reassignments<'a>(
     AlterPartitionReassignmentsResponse { allow_replication_factor_change, responses, ..Default::default() }
 }
 
-/// No reassignment is ever in progress.
-pub(crate) async fn list_reassignments<'a>(
-    _: &RequestContext<'_>,
-    _: ListPartitionReassignmentsRequest<'a>,
-) -> ListPartitionReassignmentsResponse<'a> {
-    ListPartitionReassignmentsResponse::default()
+/// Lists the reassignments in progress, of the requested partitions or of all.
+pub(crate) async fn list_reassignments(
+    context: &RequestContext<'_>,
+    request: ListPartitionReassignmentsRequest<'_>,
+) -> ListPartitionReassignmentsResponse {
+    // With outdated metadata, a reassignment that has just begun would look complete.
+    if let Err(rejection) = context.broker.log.catch_up().await {
+        return request.reject(api_error(&rejection));
+    }
+
+    let topics = context.broker.context.metadata.view(|state| {
+        // A set, because repeating a partition must not multiply the size of the response.
+        let mut reassigned = BTreeSet::new();
+        let mut add = |info: &PartitionInfo| {
+            if info.reassignment.is_some() {
+                reassigned.insert((state.topic_of(info).id, info.id));
+            }
+        };
+        match &request.topics {
+            None => state.partitions.values().for_each(add),
+            Some(topics) => {
+                for topic in topics {
+                    topic
+                        .partition_indexes
+                        .iter()
+                        .filter_map(|index| find(state, topic.name, *index))
+                        .for_each(&mut add);
+                }
+            }
+        }
+
+        let reassigned: Vec<&PartitionInfo> = reassigned.iter().map(|(_, id)| &state.partitions[id]).collect();
+        let topics = reassigned.chunk_by(|a, b| a.topic == b.topic).map(|partitions| OngoingTopicReassignment {
+            name: partitions[0].topic.clone(),
+            partitions: partitions.iter().copied().filter_map(ongoing).collect(),
+        });
+        topics.collect()
+    });
+    ListPartitionReassignmentsResponse { topics, ..Default::default() }
+}
+
+/// Describes a partition's reassignment. As in Kafka, its replicas are the listed nodes and then the removed ones.
+fn ongoing(info: &PartitionInfo) -> Option<OngoingPartitionReassignment> {
+    let Reassignment { replicas, original } = info.reassignment.as_deref()?;
+    let removing = info.holders_outside(replicas);
+    Some(OngoingPartitionReassignment {
+        partition_index: info.index as i32,
+        replicas: replicas.iter().chain(&removing).copied().map(broker_id).collect(),
+        adding_replicas: replicas.iter().copied().filter(|id| !original.contains(id)).map(broker_id).collect(),
+        removing_replicas: removing.into_iter().map(broker_id).collect(),
+    })
 }
 
 impl<'a> Reject<ElectLeadersResponse<'a>> for ElectLeadersRequest<'a> {
@@ -147,8 +200,8 @@ impl<'a> Reject<AlterPartitionReassignmentsResponse<'a>> for AlterPartitionReass
     }
 }
 
-impl<'a> Reject<ListPartitionReassignmentsResponse<'a>> for ListPartitionReassignmentsRequest<'a> {
-    fn reject(self, (error_code, text): ApiError) -> ListPartitionReassignmentsResponse<'a> {
+impl Reject<ListPartitionReassignmentsResponse> for ListPartitionReassignmentsRequest<'_> {
+    fn reject(self, (error_code, text): ApiError) -> ListPartitionReassignmentsResponse {
         ListPartitionReassignmentsResponse { error_code, error_message: Some(text), ..Default::default() }
     }
 }
@@ -178,4 +231,23 @@ async fn alter(
         ErrorKind::BadRequest => (Code::InvalidReplicaAssignment, rejection.text.to_string()),
         _ => api_error(&rejection),
     })
+}
+
+/// Cancels the reassignments of the partitions that have a null replica list. Returns the indexes of those that had one.
+async fn cancel_unlisted(
+    broker: &Broker,
+    session: &Session,
+    topic: &ReassignableTopic<'_>,
+) -> Result<BTreeSet<u32>, ApiError> {
+    let unlisted = topic.partitions.iter().filter(|partition| partition.replicas.is_none());
+    let indexes: BTreeSet<u32> = unlisted.map(|partition| partition.partition_index as u32).collect_ordered();
+    if indexes.is_empty() {
+        return Ok(indexes);
+    }
+
+    let cancelled = cancel(broker, topic.name, &indexes).await;
+    if !cancelled.as_ref().is_ok_and(BTreeSet::is_empty) {
+        audit::outcome(session, "cancelled a reassignment", topic.name, &cancelled);
+    }
+    cancelled.map_err(|rejection| api_error(&rejection))
 }

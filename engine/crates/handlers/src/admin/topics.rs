@@ -8,7 +8,7 @@ use walrus_broker::settings::Change;
 use walrus_broker::{Broker, topics};
 use walrus_client::protocol::valid_name;
 use walrus_common::collections::CollectOrdered;
-use walrus_common::types::{NodeId, PARTITIONS_MAX, Rotation, TopicSettings};
+use walrus_common::types::{NodeId, PARTITIONS_MAX, TopicSettings};
 use walrus_context::access::{Operation, Resource, Session, audit};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{State, TopicConfig};
@@ -43,8 +43,7 @@ fn topic_settings(wanted: &CreatableTopic<'_>, broker: &Broker) -> Result<TopicS
         return Err((Code::InvalidPartitions, format!("a topic must have 1 to {PARTITIONS_MAX} partitions")));
     }
     let replicas = replication_factor(wanted)?;
-    let rotation = Some(Rotation::Load);
-    Ok(TopicSettings { partitions: Some(partitions), rotation, replicas, ..TopicSettings::default() })
+    Ok(TopicSettings { partitions: Some(partitions), replicas, ..TopicSettings::default() })
 }
 
 /// Returns the requested replication factor, or `None` for the default.

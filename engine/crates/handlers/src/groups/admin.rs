@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 
 use crate::find_coordinator::lacks_coordinator;
-use walrus_config::Extension;
 use walrus_context::access::{Operation, Resource, audit};
 use walrus_coordinators::groups::{Description, GroupError, GroupType};
 use walrus_server::kafka::errors::Code;
@@ -105,14 +104,9 @@ fn describe<'a>(
     group_id: &'a str,
     found: Result<Description, GroupError>,
 ) -> DescribedGroup<'a> {
-    let is_described = |group_type| match group_type {
-        GroupType::Classic => true,
-        GroupType::Consumer => context.broker.context.config.groups.extensions.has(Extension::DescribeAsClassic),
-        GroupType::Share => false,
-    };
     let dead = DescribedGroup { group_id, group_state: "Dead", ..Default::default() };
     let group = match found {
-        Ok(group) if is_described(group.group_type) => group,
+        Ok(group) if group.group_type == GroupType::Classic => group,
         // Before version 6, an unknown group is not an error.
         Ok(_) | Err(GroupError::UnknownMember) if context.version < 6 => return dead,
         Ok(_) | Err(GroupError::UnknownMember) => {
@@ -123,7 +117,7 @@ fn describe<'a>(
     };
     // While a classic group rebalances, its protocol, subscriptions and assignments may be inconsistent with each
     // other, so they are omitted until it is stable.
-    let is_shown = group.group_type != GroupType::Classic || group.state == "Stable";
+    let is_shown = group.state == "Stable";
     let members = group.members.into_iter().map(|member| DescribedGroupMember {
         member_id: member.id,
         group_instance_id: member.instance_id,
@@ -135,10 +129,9 @@ fn describe<'a>(
     DescribedGroup {
         // The response has no field for consumers that wait to join with the other protocol, so the error message
         // reports them. That is harmless, because clients ignore a message without an error code.
-        error_message: group.waiting.map(|protocol| match protocol {
-            GroupType::Classic => "consumers with group.protocol=classic are waiting until all members have stopped",
-            _ => "consumers with group.protocol=consumer are waiting until all members have stopped",
-        }),
+        error_message: group
+            .waiting
+            .and(Some("consumers with group.protocol=consumer are waiting until all members have stopped")),
         group_state: group.state,
         protocol_type: group.protocol_type,
         protocol_data: if is_shown { group.protocol } else { String::new() },

@@ -43,5 +43,5 @@ fn named_coordinator<'a>(
 
 /// Formats an address like a Java `InetAddress` without a host name.
 pub(crate) fn client_host(address: Option<IpAddr>) -> String {
-    address.map(|address| format!("/{address}")).unwrap_or_default()
+    address.map_or_default(|address| format!("/{address}"))
 }

@@ -231,7 +231,7 @@ async fn offsets_of<'a>(
                 partition_index,
                 committed_offset: committed.map_or(-1, |committed| committed.offset),
                 committed_leader_epoch: committed.and_then(|committed| committed.leader_epoch).unwrap_or(NO_EPOCH),
-                metadata: committed.map(|committed| committed.metadata.clone()).unwrap_or_default(),
+                metadata: committed.map_or_default(|committed| committed.metadata.clone()),
                 error_code: if is_unstable { Code::UnstableOffsetCommit } else { allowed.err().unwrap_or_default() },
             }
         });

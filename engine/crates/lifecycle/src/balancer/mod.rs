@@ -1,4 +1,5 @@
-//! Evens out the leaders and followers of open segments, by asking their leaders to roll over early.
+//! Plans all handovers: those for reassignments, those that [relieve pressure](relief), and those that even out the
+//! leaders and followers of the other open segments.
 //!
 //! ```text
 //!  Raft leader                                    leader of a partition
@@ -10,38 +11,50 @@
 //! repeated request names a segment that is no longer open, and the controller still checks the next leader's lease.
 
 pub(crate) mod pacing;
-pub mod rotation;
+mod relief;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::types::NodeId;
+use walrus_common::types::{HandoverCause, NodeId};
 use walrus_context::jobs::{BoxFuture, Job, JobResult, Outcome, Pace};
-use walrus_metadata::balance::{Handover, Leases, plan_handovers};
+use walrus_metadata::balance::evening::{self, Restraints};
+use walrus_metadata::balance::{Handover, Leases, Plan, plan_reassignments};
+use walrus_metadata::state::PartitionIndex;
 use walrus_partitions::rpc::call;
 use walrus_partitions::rpc::messages::{ReplicaReport, ReplicaRequest, ReplicaResponse};
 use walrus_partitions::{Log, in_sync, rollover};
 
 use self::pacing::{Backoff, Basis, Stability};
+use self::relief::Relief;
 
 /// Maximum number of handovers per request. Their writers all wait until the last of the new segments is open.
 const HANDOVERS_MAX: usize = 50;
 /// Timeout for the nodes' reports. It is generous, because a missing report restarts the wait for a stable cluster.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// No move for pressure begins while a metadata write takes longer than this. On a slow disk with paced writeback it
+/// takes a few hundred milliseconds, and behind a backlog that the kernel has submitted, seconds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that the Raft leader keeps between rounds.
 #[derive(Default)]
 struct Balancer {
+    relief: Relief,
+    /// When the last round of relief, and the last check of the rest, ended.
+    relieved_at: Option<Instant>,
+    checked_at: Option<Instant>,
     stability: Stability,
     backoff: Backoff,
     /// The usable nodes for which a whole plan has been carried out, unless they have changed since.
     evened: Option<BTreeMap<NodeId, u64>>,
     /// What the last plan was based on and when it was made, if it had nothing to do.
     balanced: Option<(Basis, Instant)>,
+    /// See [`plan_reassignments`].
+    misplaced: PartitionIndex,
 }
 
 /// The job that plans handovers whenever this node is the Raft leader.
@@ -59,20 +72,44 @@ impl BalanceJob {
 
 impl Job for BalanceJob {
     fn pace(&self) -> Pace {
-        Pace::every(pacing::interval(&self.log.context().config), 1)
+        Pace::every(pacing::interval(&self.log.context().config).min(relief::INTERVAL), 1)
     }
 
     fn round(&mut self) -> BoxFuture<'_, JobResult> {
         Box::pin(async move {
-            warn_of_critical_rack(&self.log, &mut self.critical_rack);
-            let metadata = &self.log.context().metadata;
+            let BalanceJob { log, balancer, critical_rack } = self;
+            let metadata = &log.context().metadata;
             let Some(leases) = metadata.leases().filter(|_| metadata.view(|state| state.nodes.len() > 1)) else {
-                self.balancer = Balancer::default();
+                *balancer = Balancer::default();
                 return Ok(Outcome::Done);
             };
-            self.balancer.round(&self.log, &leases).await
+
+            let is_due = |last: Option<Instant>, interval| last.is_none_or(|at| at.elapsed() >= interval);
+            if is_due(balancer.relieved_at, relief::INTERVAL) {
+                balancer.relief.round(log, leases.clone()).await;
+                balancer.relieved_at = Some(Instant::now());
+            }
+            // Only a check can fail, so only a check may end a failure.
+            if !is_due(balancer.checked_at, pacing::interval(&log.context().config)) {
+                return Ok(Outcome::Postponed);
+            }
+
+            warn_of_critical_rack(log, critical_rack);
+            let result = balancer.check(log, &leases).await;
+            balancer.checked_at = Some(Instant::now());
+            result
         })
     }
+}
+
+/// Returns true if a rollover would now make the writers wait long for Raft.
+async fn would_stall_writers(log: &Log) -> bool {
+    // Probe only with a reason. A segment that fills quickly would end during each probe, and never be moved.
+    if !log.context().metadata.is_any_node_slow() {
+        return false;
+    }
+    let limit = log.context().peers.backoff().scale_by_symptoms(PROBE_TIMEOUT);
+    timeout(limit, rollover::probe_metadata(log)).await != Ok(true)
 }
 
 /// Carries out the requests for handovers until the broker stops.
@@ -112,7 +149,14 @@ pub(crate) fn all_running(
 }
 
 impl Balancer {
-    async fn round(&mut self, log: &Arc<Log>, leases: &Leases) -> JobResult {
+    /// Carries out the reassignments, and evens out the partitions once the cluster is stable.
+    async fn check(&mut self, log: &Arc<Log>, leases: &Leases) -> JobResult {
+        // An operator waits for these, so they do not wait for a stable cluster.
+        let reassigned = log.context().metadata.view(|state| plan_reassignments(state, leases, &mut self.misplaced));
+        if !request(log, reassigned.handovers).await {
+            return Err("a node has not handed over its reassigned partitions; the log names it".into());
+        }
+
         let nodes = log.context().metadata.view(|state| leases.usable(state));
         let reports = brief_reports(log, nodes.keys().copied().collect_ordered()).await;
         let now = Instant::now();
@@ -133,17 +177,17 @@ impl Balancer {
             return Ok(Outcome::Postponed);
         }
 
-        let basis = log.context().metadata.view(|state| Basis::new(state, nodes.clone()));
+        let free = Restraints { skips_rotating: self.evened.is_some(), ..Restraints::default() };
+        let mut restraints = Restraints { skips_rotating: free.skips_rotating, ..self.relief.restraints(&nodes) };
+        let with_slow_links = reports.iter().filter(|(_, report)| report.has_slow_links);
+        restraints.unfit_to_lead.extend(with_slow_links.map(|(node_id, _)| *node_id));
+        let basis = log.context().metadata.view(|state| Basis::new(state, nodes.clone(), restraints.clone()));
+
         // Count this round as a balanced check only if it considers every node. `cluster rebalance` waits for that
         // count. If a node that has just joined were left out, the command would report success although that node
         // leads nothing.
         let checks = u64::from(log.context().metadata.view(|state| leases.covers_all_nodes(state)));
         let count_check = || log.balance().update(|progress| progress.balanced_checks += checks);
-        // Rotation by load leaves the numbers uneven on purpose. Evening them out would bring the pressure back.
-        if self.evened.is_some() && log.balance().progress().has_rotated {
-            count_check();
-            return Ok(Outcome::Done);
-        }
         match &self.balanced {
             Some((known, _)) if *known == basis => {
                 count_check();
@@ -153,13 +197,15 @@ impl Balancer {
             _ => {}
         }
 
-        let plan = log.context().metadata.view(|state| plan_handovers(state, leases, self.evened.is_none()));
-        log.balance().update(|progress| progress.has_rotated = false);
-        let partitions: usize = plan.handovers.values().map(Vec::len).sum();
+        let plan_with = |restraints| log.context().metadata.view(|state| evening::plan(state, leases, restraints));
+        let plan = plan_with(&restraints);
+        let partitions = count(&plan);
         self.balanced = (partitions == 0).then_some((basis, now));
         if partitions > 0 {
             tracing::info!(partitions, "rolling over segments to balance the cluster");
         } else {
+            let held_back = if restraints == free { 0 } else { count(&plan_with(&free)) };
+            log.balance().update(|progress| progress.held_back_partitions = held_back as u64);
             count_check();
         }
 
@@ -174,6 +220,10 @@ impl Balancer {
         }
         Ok(Outcome::Done)
     }
+}
+
+fn count(plan: &Plan) -> usize {
+    plan.handovers.values().map(Vec::len).sum()
 }
 
 /// Sends the handovers to their leaders, one request at a time. Returns true if all have been carried out.
@@ -198,6 +248,12 @@ async fn serve(log: &Arc<Log>) {
         if log.context().shutdown.is_leaving() || !log.context().lease.is_valid() {
             continue;
         }
+        // A move that is dropped here is planned again.
+        let is_for_pressure = handovers.iter().any(|handover| handover.cause == HandoverCause::Pressure);
+        if is_for_pressure && would_stall_writers(log).await {
+            continue;
+        }
+
         let mut partitions = Vec::new();
         for handover in handovers {
             if let Some(partition) = log.partitions().by_id(handover.segment.uid.partition_id)

@@ -1,15 +1,19 @@
 //! Decides when balancing may act: only in a stable cluster, and less often if its work keeps being undone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::types::NodeId;
 use walrus_config::Config;
-use walrus_metadata::state::{PartitionsVersion, State};
+use walrus_metadata::balance::evening::Restraints;
+use walrus_metadata::state::State;
 
 /// Longest interval between two checks of the cluster.
 const INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// The [`long_delay`] is this many times `--balance-delay-ms`.
+const DELAY_FACTOR: u32 = 3;
 /// Longest pause between two plans, in intervals.
 const PAUSE_MAX: u32 = 128;
 /// Planning visits every partition, so large clusters plan less often. After a plan that had nothing to do, the
@@ -21,22 +25,53 @@ pub(crate) fn interval(config: &Config) -> Duration {
     (Duration::from_millis(config.balance_delay_ms) / 4).min(INTERVAL_MAX)
 }
 
+/// Returns how long an imbalance must last before sealed segments move, and how long pressure is remembered.
+pub(crate) fn long_delay(config: &Config) -> Duration {
+    Duration::from_millis(config.balance_delay_ms).saturating_mul(DELAY_FACTOR)
+}
+
 /// The inputs of a plan. While they are unchanged, a cluster that was balanced still is.
 #[derive(PartialEq, Eq)]
 pub(super) struct Basis {
-    version: PartitionsVersion,
+    commands: u64,
     partitions: usize,
     usable_nodes: BTreeMap<NodeId, u64>,
+    restraints: Restraints,
 }
 
 impl Basis {
-    pub(super) fn new(state: &State, usable_nodes: BTreeMap<NodeId, u64>) -> Self {
-        Basis { version: state.partitions.version(), partitions: state.partitions.len(), usable_nodes }
+    pub(super) fn new(state: &State, usable_nodes: BTreeMap<NodeId, u64>, restraints: Restraints) -> Self {
+        Basis { commands: state.commands, partitions: state.partitions.len(), usable_nodes, restraints }
     }
 
     /// Returns the pause after a plan that had nothing to do.
     pub(super) fn pause(&self, interval: Duration) -> Duration {
         interval * (self.partitions / PARTITIONS_PER_INTERVAL) as u32
+    }
+}
+
+/// The keys that have been seen within some time.
+pub(super) struct Recent<K>(BTreeMap<K, Instant>);
+
+impl<K> Default for Recent<K> {
+    fn default() -> Self {
+        Recent(BTreeMap::new())
+    }
+}
+
+impl<K: Ord + Copy> Recent<K> {
+    /// Records the keys that are `seen` now, and forgets those that have not been for longer than `memory`.
+    pub(super) fn update(&mut self, seen: impl IntoIterator<Item = K>, now: Instant, memory: Duration) {
+        self.0.extend(seen.into_iter().map(|key| (key, now)));
+        self.0.retain(|_, at| now - *at <= memory);
+    }
+
+    pub(super) fn keys(&self) -> BTreeSet<K> {
+        self.0.keys().copied().collect_ordered()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 }
 
@@ -91,6 +126,16 @@ mod tests {
             [0, 10, 0, 5]
         );
         assert_eq!([observe(None, 25), observe(None, 30), observe(Some(8), 35)], [0, 0, 0]);
+    }
+
+    #[test]
+    fn a_key_is_recent_until_it_has_not_been_seen_for_the_whole_memory() {
+        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut update = |seen: Option<u8>, seconds| {
+            recent.update(seen, start + Duration::from_secs(seconds), Duration::from_secs(10));
+            recent.keys().len()
+        };
+        assert_eq!([update(Some(1), 0), update(Some(1), 8), update(None, 18), update(None, 19)], [1, 1, 1, 0]);
     }
 
     #[test]

@@ -45,6 +45,9 @@ use self::seal::{close_at_once, close_without_quorum};
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a segment that could be sealed waits for the remaining replicas to respond.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the first write-back may take if all replicas have responded. Its source may be a leader that has given up
+/// because its link is slow, and the recovery can [do without it](sources). Any other lasts as long as bytes move.
+const FIRST_WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of segments sealed per command. A thousand with seven replicas each would exceed the size limit.
 const CLOSINGS_MAX: usize = 250;
 
@@ -376,9 +379,12 @@ fn decide(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut J
         let log = Arc::clone(log);
         let recovery = state.recovery.clone();
         let answers = state.answers.clone();
+        let has_choice = state.failing_since.is_none() && answers.iter().all(Option::is_some);
+        let limit = if has_choice { log.context().scaled(FIRST_WRITE_BACK_TIMEOUT) } else { Duration::MAX };
         tasks.spawn(async move {
             let uid = recovery.spec.uid;
-            let closing = write_back::restore_quorum(&log, &recovery, &answers, end).await;
+            let restored = write_back::restore_quorum(&log, &recovery, &answers, end);
+            let closing = tokio::time::timeout(limit, restored).await.ok().flatten();
             if closing.is_none() {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -420,7 +426,7 @@ fn propose(log: &Arc<Log>, states: &HashMap<SegmentUid, State>, tasks: &mut Join
             let segment = log.replicas().get(closing.segment.uid).map(|replica| replica.segment);
             let max_time_ms = segment.as_ref().map_or(i64::MAX, |segment| segment.max_time_ms(closing.count));
             let producers = segment.as_ref().and_then(|segment| filter_for_seal(log, segment, closing.count));
-            let holes = segment.map(|segment| segment.holes(closing.count)).unwrap_or_default();
+            let holes = segment.map_or_default(|segment| segment.holes(closing.count));
             Some(Closing { max_time_ms, holes, producers, ..Closing::clone(closing) })
         }
         _ => None,

@@ -6,15 +6,17 @@
 //! | the local replica has corrupt records | overwrite them with the bytes of such a copy |
 //! | no copy has some records | record a gap, and write placeholders for them: see [`super::data_loss`] |
 //! | a segment is under-replicated and has no replica here | fetch it, fsync it, and propose `SetReplicas` |
-//! | this node stores less than the others | the same, in place of another node's replica: see [`mover`] |
+//! | a reassignment lists this node, and a segment has no replica here | the same |
+//! | this node stores less than the others | fetch it in place of another node's replica: see [`mover`] |
 //!
-//! Each batch is verified on arrival. Candidates for a new replica take turns in ring order, unused racks first: the
-//! first starts at once, and each further one waits another [`GRACE`].
+//! Each batch is verified on arrival. Candidates for a new replica take turns in the order of
+//! [placement](Turns): the first starts at once, and each further one waits another [`GRACE`].
 //!
 //! Segments are repaired concurrently, within [`limits`]. A segment gives up its slot once its bytes
 //! are written, so the store fsyncs many files together and the Raft leader puts many `SetReplicas` into one entry.
 
 mod damage;
+mod fetch;
 pub mod limits;
 pub mod mover;
 mod pending;
@@ -27,13 +29,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_common::collections::SortCold;
+use walrus_common::disk_space::DiskSpace;
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
-use walrus_common::types::{NodeId, PartitionId, SegmentUid};
+use walrus_common::types::{PartitionId, SegmentUid};
 use walrus_context::jobs::{self, BoxFuture, Job, JobKind, JobResult, Pace, Subject};
-use walrus_metadata::state::{Command, Outcome, Phase, Replica, SegmentInfo, State};
+use walrus_metadata::placement::sealed::Turns;
+use walrus_metadata::state::{Command, Outcome, Replica, SegmentInfo, State};
 use walrus_partitions::Log;
 use walrus_partitions::claim::Pin;
 use walrus_partitions::partition::Partition;
@@ -43,6 +46,7 @@ use self::limits::Limits;
 use self::pending::Pending;
 use self::transfer::{Repaired, blocking, open, pull, repair_ranges};
 use super::removal;
+use super::space_report::disk_space;
 
 /// Interval between rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -51,6 +55,8 @@ const CLEANED_CHECK: Duration = Duration::from_millis(10);
 /// Delay before the next node in turn adds a missing replica. It is shorter in the simulation, whose runs last only
 /// seconds.
 const GRACE: Duration = if cfg!(feature = "sim") { Duration::from_millis(300) } else { Duration::from_secs(5) };
+/// A node whose writers need all of its disk's speed lets this many later candidates go first.
+const TURNS_YIELDED: u32 = 2;
 /// How long a follower waits for the last batches of a newly sealed segment before it repairs the replica instead.
 #[cfg_attr(feature = "testing", visibility::make(pub))]
 const TRAILING_TIMEOUT: Duration = Duration::from_millis(if cfg!(feature = "sim") { 50 } else { 1_000 });
@@ -136,7 +142,7 @@ impl Repair {
     }
 
     fn bytes(&self) -> u64 {
-        if let Phase::Sealed { bytes, .. } = self.info.phase { bytes } else { 0 }
+        self.info.sealed_bytes()
     }
 }
 
@@ -155,8 +161,8 @@ enum Need {
 enum Kind {
     /// Verify the local replica, and complete it if necessary.
     Check,
-    /// Add a local replica to an under-replicated segment.
-    Adopt,
+    /// Add a local replica to a segment. With `may_yield`, another node with room could do so as well.
+    Adopt { may_yield: bool },
 }
 
 /// The job that finds the replicas to repair.
@@ -171,7 +177,7 @@ impl RepairJob {
         RepairJob { repairs, pending: None }
     }
 
-    fn submit_due(&mut self, state: &State) {
+    fn submit_due(&mut self, state: &State, turns: &mut Turns) {
         let RepairJob { repairs, pending } = self;
         let log = &repairs.log;
         let pending = pending.get_or_insert_with(|| {
@@ -187,7 +193,7 @@ impl RepairJob {
             if jobs.is_retrying(JobKind::Repair, &subject) {
                 return Some(false);
             }
-            match need(repairs, state, uid) {
+            match need(repairs, state, turns, uid) {
                 Need::Nothing => return Some(true),
                 Need::Later => {}
                 Need::Repair(_) | Need::Discard => {
@@ -214,7 +220,8 @@ impl Job for RepairJob {
                 tokio::time::sleep(CLEANED_CHECK).await;
             }
             damage::submit_reported(&self.repairs);
-            log.context().metadata.view(|state| self.submit_due(state));
+            let mut turns = Turns::new(log.context().metadata.unreachable_nodes());
+            log.context().metadata.view(|state| self.submit_due(state, &mut turns));
             Ok(jobs::Outcome::Done)
         })
     }
@@ -224,7 +231,8 @@ impl Job for RepairJob {
 async fn attend_to((repairs, uid): (Arc<Repairs>, SegmentUid)) -> JobResult {
     let log = &repairs.log;
     let _file = log.replicas().lock_file(uid).await;
-    let needed = log.context().metadata.view(|state| need(&repairs, state, uid));
+    let mut turns = Turns::new(log.context().metadata.unreachable_nodes());
+    let needed = log.context().metadata.view(|state| need(&repairs, state, &mut turns, uid));
     // If a segment was sealed without this node's replica, the reconciler deletes that replica. Wait until it has done
     // so. Otherwise it could delete the file after the repair has begun to fetch the segment into it.
     log.wait_reconciled().await;
@@ -260,7 +268,7 @@ async fn discard(log: &Arc<Log>, uid: SegmentUid) -> JobResult {
     Ok(jobs::Outcome::Progressed)
 }
 
-fn need(repairs: &Repairs, state: &State, uid: SegmentUid) -> Need {
+fn need(repairs: &Repairs, state: &State, turns: &mut Turns, uid: SegmentUid) -> Need {
     let log = &repairs.log;
     let me = log.context().config.node_id;
     let Some((partition, info)) = state.partition_by_id(uid.partition_id).zip(state.segment(uid)) else {
@@ -268,18 +276,20 @@ fn need(repairs: &Repairs, state: &State, uid: SegmentUid) -> Need {
     };
     let mut memory = repairs.state.lock();
     let surviving: Vec<Replica> = info.replicas.iter().filter(|replica| state.exists(replica)).cloned().collect();
-    let staying = surviving.iter().filter(|replica| !state.leaving.contains(&replica.node_id)).count();
     let kind = if log.replicas().is_named(&info.replicas) {
         if memory.verified.contains(&uid) && !info.incomplete.contains(&me) {
             return Need::Nothing;
         }
         Kind::Check
-    } else if staying < state.target_replicas(&state.topic_of(partition).config) && !state.leaving.contains(&me) {
+    } else if let Some(turn) = turns.of(state, partition, info, me) {
         let since = memory.lacking_since.entry((partition.id, info.number)).or_insert_with(Instant::now);
-        if log.store().health().write_error().is_some() || since.elapsed() < GRACE * turn(log, state, &surviving, uid) {
+        let health = log.store().health();
+        let may_yield = turn.has_substitute;
+        let position = turn.position + if may_yield && health.pressure().is_high() { TURNS_YIELDED } else { 0 };
+        if health.write_error().is_some() || (may_yield && !turn.has_room) || since.elapsed() < GRACE * position {
             return Need::Later;
         }
-        Kind::Adopt
+        Kind::Adopt { may_yield }
     } else {
         // If no other replica exists, the local file may be all that is left, so keep it.
         let may_have_begun = memory.lacking_since.contains_key(&(partition.id, info.number));
@@ -287,18 +297,6 @@ fn need(repairs: &Repairs, state: &State, uid: SegmentUid) -> Need {
     };
     let pin = OnceLock::new();
     Need::Repair(Box::new(Repair { partition_id: partition.id, info: info.clone(), surviving, kind, pin }))
-}
-
-/// Returns this node's rank among the candidates for a new replica. Rank 0 goes first.
-fn turn(log: &Log, state: &State, surviving: &[Replica], uid: SegmentUid) -> u32 {
-    let has = |node_id: &&NodeId| surviving.iter().any(|replica| replica.node_id == **node_id);
-    let takes = |node_id: &&NodeId| !has(node_id) && !state.leaving.contains(*node_id);
-    let mut ring: Vec<NodeId> = state.nodes.keys().filter(takes).copied().collect();
-    let first = (uid.partition_id.0 + uid.position()) as usize % ring.len().max(1);
-    ring.rotate_left(first);
-    let staying: Vec<Replica> = surviving.iter().filter(|one| !state.leaving.contains(&one.node_id)).cloned().collect();
-    ring.sort_cold_by_key(|node_id| state.replicas_in_rack_of(*node_id, &staying));
-    ring.iter().position(|node_id| *node_id == log.context().config.node_id).unwrap_or(0) as u32
 }
 
 /// Repairs one segment. Returns whether the local replica is complete; if not, the segment has changed.
@@ -316,7 +314,7 @@ async fn perform(log: &Arc<Log>, limits: &Limits, repair: &Repair) -> io::Result
                 checked => checked,
             }
         }
-        Kind::Adopt => adopt(log, limits, &partition, repair).await,
+        Kind::Adopt { .. } => adopt(log, limits, &partition, repair).await,
     }
 }
 
@@ -435,12 +433,19 @@ async fn interior_corruption(segment: &Segment) -> io::Result<Option<Vec<std::op
     Ok(inside.then_some(corrupt))
 }
 
-/// Fetches a complete replica and adds this node to the replica set. Returns false if a loss has shortened the segment.
+/// Fetches a complete replica and adds this node to the replica set. Returns false if a loss has shortened the segment,
+/// or if this node leaves it to another.
 async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, repair: &Repair) -> io::Result<bool> {
     let uid = repair.uid();
     let slot = limits.admit(repair.bytes()).await;
     // An earlier attempt may already have fetched part of it.
     let fetched_bytes = log.replicas().get(uid).map_or(0, |replica| replica.segment.size_bytes());
+    // Check again, because this task may have waited behind others that have used up the space of the last report.
+    let causes_pressure =
+        |space: DiskSpace| space.after(repair.bytes().saturating_sub(fetched_bytes)).pressure().is_high();
+    if repair.kind == (Kind::Adopt { may_yield: true }) && disk_space(log).is_some_and(causes_pressure) {
+        return Ok(false);
+    }
     let free_bytes = log.store().free_bytes();
     // Skip the space check if no other replica exists. No replica can be copied then, and a file that is already on
     // this disk may be the last copy, so it must be adopted even if space is short.

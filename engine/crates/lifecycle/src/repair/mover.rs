@@ -24,21 +24,19 @@ use walrus_metadata::balance::disks::{Layout, SegmentMove, may_move};
 use walrus_metadata::state::State;
 use walrus_partitions::Log;
 
+use super::fetch::Fetcher;
 use super::limits::Limits;
 use super::transfer::{Repaired, open, pull_next};
 use super::{INTERVAL, Kind, Repair, adopt, complete, discard};
 use crate::balancer::pacing::Stability;
 use crate::balancer::{all_running, brief_reports, pacing};
+use crate::space_report::disk_space;
 
 /// No further fetch starts after this time, until a repair of the same segment has had its turn.
 const SLICE: Duration = Duration::from_secs(1);
 /// Limits of the moves that run together, so that small segments share fsyncs and Raft entries.
 const BATCH_SEGMENTS: usize = 32;
 const BATCH_BYTES: u64 = 16 << 20;
-/// Moves wait this many times `--balance-delay-ms`, because they cost more than handovers.
-const DELAY_FACTOR: u32 = 3;
-/// A node takes no segments once its free space is below this fraction of what it stores: at 80% full.
-const RESERVE_DIVISOR: u64 = 4;
 /// Planning visits every segment, so large clusters plan less often. Each time the cluster grows by this many segments,
 /// the pause between plans grows by one interval.
 const SEGMENTS_PER_INTERVAL: usize = 10_000;
@@ -156,7 +154,7 @@ impl MoveJob {
             self.report_obstacle("the writers need all of its disk's speed");
         }
         let running = running.filter(|_| !is_saturated);
-        let delay = Duration::from_millis(log.context().config.balance_delay_ms) * DELAY_FACTOR;
+        let delay = pacing::long_delay(&log.context().config);
         if self.stability.observe(running, Instant::now()) < delay {
             return false;
         }
@@ -175,18 +173,23 @@ impl MoveJob {
 
     /// Starts the next moves for which the disk has room.
     fn submit_batch(&mut self, log: &Log) {
-        let stored_bytes =
-            log.balance().progress().disks.get(&log.context().config.node_id).map_or(0, |disk| disk.stored_bytes);
-        let room = log.store().free_bytes().saturating_sub(stored_bytes / RESERVE_DIVISOR);
-        let health = log.store().health();
-        let room = if health.write_error().is_some() || health.pressure().is_high() { 0 } else { room };
+        let me = log.context().config.node_id;
+        let space = disk_space(log);
+        // The plan has checked the room, but only if this node has reported its space, and others may have written since.
+        let is_reported = log.context().metadata.view(|state| state.spaces.contains_key(&me));
+        let stored_bytes = log.balance().progress().disks.get(&me).map_or(0, |disk| disk.stored_bytes);
+        let fits = |bytes| {
+            space.is_none_or(|space| {
+                space.has_room_for(bytes) && (is_reported || space.is_ample_for(bytes, stored_bytes))
+            })
+        };
+
         let mut bytes = 0;
         let mut submitted = 0;
         let jobs = &log.context().jobs;
         while submitted < BATCH_SEGMENTS
             && bytes < BATCH_BYTES
-            // Twice the size, which leaves space for a new segment as large as the moved ones.
-            && let Some(index) = self.queue.iter().position(|next| 2 * (bytes + next.bytes) < room)
+            && let Some(index) = self.queue.iter().position(|next| fits(bytes + next.bytes))
             && let Some(next) = self.queue.remove(index)
         {
             // Skip a move that no longer applies. The plan may have been made just before that move finished.
@@ -210,6 +213,8 @@ async fn carry_out((moves, moved): (Arc<Moves>, SegmentMove)) -> JobResult {
     let limits = moves.limits.as_ref().expect("no move is submitted while moves are turned off");
     // Check this only once. A plan can change with every rollover, and a large move would then never finish.
     let is_planned = moves.planned.lock().contains(&moved.uid);
+    // It outlives a slice, whose end would otherwise waste the responses in flight.
+    let mut fetcher = Fetcher::default();
     loop {
         let _file = log.replicas().lock_file(moved.uid).await;
         let repair = log.context().metadata.view(|state| adoption(state, &moved));
@@ -220,7 +225,7 @@ async fn carry_out((moves, moved): (Arc<Moves>, SegmentMove)) -> JobResult {
         if !moves.is_allowed.load(Ordering::Relaxed) {
             return Ok(Outcome::Postponed);
         }
-        match advance(log, limits, &repair, Instant::now() + SLICE).await {
+        match advance(log, limits, &repair, &mut fetcher, Instant::now() + SLICE).await {
             Ok(false) => {}
             Ok(true) => {
                 log.balance().update(|progress| progress.moved_bytes += moved.bytes);
@@ -247,12 +252,20 @@ fn adoption(state: &State, moved: &SegmentMove) -> Option<Repair> {
     (is_unchanged && may_move(state, partition, info)).then(|| {
         let surviving: Vec<_> = info.replicas.iter().filter(|replica| replica.node_id != moved.from).cloned().collect();
         assert!(surviving.len() + 1 == info.replicas.len() && !moved.holders.contains(&moved.to), "{moved:?}");
-        Repair { partition_id: partition.id, info: info.clone(), surviving, kind: Kind::Adopt, pin: OnceLock::new() }
+        // The plan names this node alone, and the segment is fetched before it is adopted.
+        let kind = Kind::Adopt { may_yield: false };
+        Repair { partition_id: partition.id, info: info.clone(), surviving, kind, pin: OnceLock::new() }
     })
 }
 
 /// Fetches the segment and takes over its replica. Returns false if `until` has come first.
-async fn advance(log: &Arc<Log>, limits: &Limits, repair: &Repair, until: Instant) -> io::Result<bool> {
+async fn advance(
+    log: &Arc<Log>,
+    limits: &Limits,
+    repair: &Repair,
+    fetcher: &mut Fetcher,
+    until: Instant,
+) -> io::Result<bool> {
     let partition = log.partitions().by_id(repair.partition_id).ok_or(io::ErrorKind::NotFound)?;
     let slot = limits.admit(repair.bytes()).await;
     let segment = open(log, &partition, &repair.info).await?;
@@ -260,7 +273,7 @@ async fn advance(log: &Arc<Log>, limits: &Limits, repair: &Repair, until: Instan
         if Instant::now() >= until {
             return Ok(false);
         }
-        pull_next(log, limits, &partition, &segment, repair).await?;
+        pull_next(log, limits, &partition, &segment, repair, fetcher).await?;
     }
     // A file that an earlier attempt left may have been damaged since.
     let is_whole = complete(log, limits, &partition, &segment, repair).await? == Repaired::Done;

@@ -12,15 +12,23 @@ pub(super) struct Pending {
     numbers: BTreeMap<PartitionId, BTreeSet<u64>>,
     seen: PartitionsVersion,
     /// The [`basis`] of each partition at the last update.
-    chains: HashMap<PartitionId, (ChainVersion, usize)>,
+    chains: HashMap<PartitionId, (ChainVersion, Goal)>,
     /// The id, disk id and departure flag of each node. After any change, all segments are pending.
     nodes: Vec<(NodeId, String, bool)>,
 }
 
-/// Returns the version of the chain and its target number of replicas, or `None` if it has no sealed segment.
-fn basis(state: &State, partition: &PartitionInfo) -> Option<(ChainVersion, usize)> {
+/// The target number of a partition's replicas, and the nodes that its reassignment lists.
+type Goal = (usize, Vec<NodeId>);
+
+/// Returns the version of the chain and its goal, or `None` if it has no sealed segment.
+fn basis(state: &State, partition: &PartitionInfo) -> Option<(ChainVersion, Goal)> {
     let segments = &partition.segments;
-    (segments.len() > 1).then(|| (segments.version(), state.target_replicas(&state.topic_of(partition).config)))
+    if segments.len() == 1 {
+        return None;
+    }
+    let target = state.target_replicas(&state.topic_of(partition).config);
+    let listed = partition.reassignment.as_ref().map(|reassignment| reassignment.replicas.clone());
+    Some((segments.version(), (target, listed.unwrap_or_default())))
 }
 
 impl Pending {
@@ -56,12 +64,12 @@ impl Pending {
             *self = Pending { nodes, ..Pending::default() };
         }
         for id in state.partitions.changed_since(&mut self.seen, self.chains.keys()) {
-            let Some((version, target)) = state.partition_by_id(id).and_then(|info| basis(state, info)) else {
+            let Some((version, goal)) = state.partition_by_id(id).and_then(|info| basis(state, info)) else {
                 self.chains.remove(&id);
                 self.numbers.remove(&id);
                 continue;
             };
-            let before = self.chains.insert(id, (version, target)).filter(|(_, before)| *before == target);
+            let before = self.chains.insert(id, (version, goal.clone())).filter(|(_, before)| *before == goal);
             let (seen, _) = before.unwrap_or_default();
             if seen != version {
                 let (changed, _) = state.partitions[&id].segments.changed_since(seen);

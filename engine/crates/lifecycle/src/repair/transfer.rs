@@ -1,12 +1,10 @@
-//! Fetches the batches of a sealed segment from other nodes or the bucket, and writes them to the local replica.
-//! Records that no copy has become a gap.
+//! Writes [fetched](super::fetch) batches to the local replica of a sealed segment. Records that no copy has become a
+//! gap.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use walrus_common::collections::SortCold;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, SegmentUid};
@@ -14,15 +12,13 @@ use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, SegmentInfo};
 use walrus_partitions::claim::Pin;
 use walrus_partitions::partition::Partition;
-use walrus_partitions::rpc::call;
-use walrus_partitions::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use walrus_partitions::{Log, throttle};
-use walrus_store::{BatchError, Role, Segment, StoreError};
+use walrus_store::{BatchError, Segment, StoreError};
 
-use super::limits::{FETCH_BYTES, Limits};
+use super::fetch::{Fetched, Fetcher};
+use super::limits::Limits;
 use super::{Kind, Repair};
 use crate::data_loss;
-use crate::tiering::copies;
 
 /// Pause before an append is retried while the write buffers are full.
 const POOL_RETRY: Duration = Duration::from_millis(20);
@@ -65,8 +61,9 @@ pub(super) async fn pull(
     repair: &Repair,
 ) -> io::Result<Repaired> {
     let count = segment.sealed_count().unwrap_or(0);
+    let mut fetcher = Fetcher::default();
     while segment.local_end() < count {
-        match pull_next(log, limits, partition, segment, repair).await {
+        match pull_next(log, limits, partition, segment, repair, &mut fetcher).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if give_up(log, partition, segment, &repair.info, segment.local_end()).await?.is_none() {
                     return Ok(Repaired::Shortened);
@@ -108,23 +105,26 @@ async fn give_up(
     blocking(write).await.map(|()| Some(next.index))
 }
 
-/// Fetches and stores the batches that follow the end of the local replica, up to [`FETCH_BYTES`]. Stores nothing if a
-/// replication throttle refuses the fetch or the disk is saturated, so that a move still ends its slice on time.
+/// Stores one fetch of the batches that follow the end of the local replica. Stores nothing if a replication throttle
+/// refuses the fetch or the disk is saturated, so that a move still ends its slice on time.
 pub(super) async fn pull_next(
     log: &Arc<Log>,
     limits: &Limits,
     partition: &Arc<Partition>,
     segment: &Segment,
     repair: &Repair,
+    fetcher: &mut Fetcher,
 ) -> io::Result<()> {
     // A copy shares the disk like any other writer. If it pushed the backlog past the limit, the others would get no
     // allowance until it ended, and the kernel would write everything at once, ahead of Raft's fsyncs.
-    if segment.is_throttled(Role::Leader) {
+    if segment.is_throttled() {
         log.store().wait_for_writeback().await;
         return Ok(());
     }
 
-    let Fetched::Batches { bytes, .. } = fetch(log, partition, &repair.info, segment.local_end()).await? else {
+    let wanted_bytes = repair.bytes().saturating_sub(segment.size_bytes());
+    let next = fetcher.fetch(log, limits, partition, &repair.info, segment.local_end(), wanted_bytes).await?;
+    let Fetched::Batches { bytes, .. } = next else {
         return wait_for_throttle(log, repair.uid()).await;
     };
     let length = bytes.len();
@@ -147,7 +147,7 @@ pub(super) async fn pull_next(
 /// is replaced only once, so at most one copy of it is wasted. Rollovers also keep creating original files, so pinning
 /// those could block compaction indefinitely.
 fn needs_pin(repair: &Repair) -> bool {
-    repair.kind == Kind::Adopt && repair.info.rewrite != 0 && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
+    repair.kind != Kind::Check && repair.info.rewrite != 0 && !injected_bugs::is_on(Bug::CompactionStarvesRepair)
 }
 
 fn store(segment: &Segment, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError> {
@@ -159,61 +159,6 @@ fn store(segment: &Segment, epoch: Epoch, bytes: &[u8]) -> Result<(), BatchError
     }
     segment.start_writing();
     Ok(segment.wait_local_end_blocking(segment.next_index())?)
-}
-
-/// The result of one fetch.
-enum Fetched {
-    Batches {
-        bytes: Bytes,
-        /// The index after the last record.
-        end_index: u64,
-    },
-    /// A replication throttle has refused the fetch. That says nothing about whether the records exist.
-    Throttled,
-}
-
-/// Fetches whole batches from index `from` on, from any other replica or else from the bucket. Fails with
-/// [`io::ErrorKind::NotFound`] if no copy has returned them.
-async fn fetch(log: &Arc<Log>, partition: &Partition, info: &SegmentInfo, from: u64) -> io::Result<Fetched> {
-    if !log.fetch_throttle().admits(log.throttle_rates().fetch_bytes_per_second) {
-        return Ok(Fetched::Throttled);
-    }
-
-    let charged = |bytes: Bytes, end_index| {
-        log.fetch_throttle().charge(bytes.len());
-        Fetched::Batches { bytes, end_index }
-    };
-    let spec = segment_spec(partition.id, &partition.config(), info).into();
-    let read = ReplicaRequest::ThrottledRead { spec, from, max_bytes: FETCH_BYTES };
-
-    let mut sources: Vec<_> =
-        info.replicas.iter().filter(|replica| replica.node_id != log.context().config.node_id).collect();
-    // Try unresponsive nodes last, and not at all if another node is only throttled. Otherwise every fetch could first
-    // wait for the timeout of an unreachable node.
-    sources.sort_cold_by_key(|replica| log.is_unresponsive(replica.node_id));
-    let mut is_throttled = false;
-    for replica in sources {
-        if is_throttled && log.is_unresponsive(replica.node_id) {
-            continue;
-        }
-        match call(log, replica.node_id, read.clone(), &Bytes::new()).await {
-            Ok((ReplicaResponse::Batches { end_index, .. }, bytes)) if end_index > from => {
-                return Ok(charged(bytes, end_index));
-            }
-            Ok((ReplicaResponse::Throttled, _)) => is_throttled = true,
-            _ => {}
-        }
-    }
-    if is_throttled {
-        return Ok(Fetched::Throttled);
-    }
-
-    if let Phase::Sealed { count, .. } = info.phase
-        && let Some(copied) = copies::read(log, info.uid(partition.id), from..count, FETCH_BYTES).await
-    {
-        return Ok(charged(copied.bytes, copied.end_index));
-    }
-    Err(io::Error::new(io::ErrorKind::NotFound, "failed to read from any other copy"))
 }
 
 /// Pauses before a throttled fetch is repeated. Fails if the segment is gone, because its partial file would otherwise
@@ -238,7 +183,8 @@ pub(super) async fn repair_ranges(
         let end = range.end.min(segment.sealed_count().unwrap_or(u64::MAX));
         let mut next = range.start;
         while next < end {
-            let Ok(fetched) = fetch(log, partition, info, next).await else {
+            // Most damage is shorter than one fetch, so nothing is read ahead.
+            let Ok(fetched) = Fetcher::default().fetch(log, limits, partition, info, next, 0).await else {
                 match give_up(log, partition, segment, info, next).await? {
                     Some(resumed) => next = resumed,
                     None => return Ok(Repaired::Shortened),

@@ -102,7 +102,7 @@ pub(super) async fn announce_pass(log: &Log, storage: &RemoteStorage) -> Result<
     let outdated = storage.update_status(|status| {
         let earlier = status.announced_passes;
         status.announced_passes = earlier.max(passes);
-        Some(earlier.min(passes)).filter(|_| earlier != 0 && earlier != passes)
+        (earlier != 0 && earlier != passes).then_some(earlier.min(passes))
     });
     if let Some(outdated) = outdated {
         // If this fails, the next sweep deletes it.
@@ -147,7 +147,7 @@ async fn inspect(log: &Log, storage: &RemoteStorage) -> Option<Found> {
     metadata.catch_up().await.ok()?;
     let tokens = metadata.view(|state| state.owner_tokens);
     let verdict = judge(&names, tokens);
-    let own = tokens.current.map(name_of).unwrap_or_default();
+    let own = tokens.current.map_or_default(name_of);
 
     match verdict {
         Verdict::Current | Verdict::Unwritten => {

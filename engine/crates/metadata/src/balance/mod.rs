@@ -1,10 +1,11 @@
 //! Plans how the cluster evens itself out. The plans are pure functions, and the log layer carries them out.
 //!
-//! [`pressure`] and [`plan_handovers`] decide which open segments end early, and where the next ones go. The first
-//! follows the load, and the second evens out the numbers after the nodes have changed. Neither copies any data.
-//! [`disks`] decides which sealed segments move. See `docs/decisions/013-self-balancing.md`.
+//! [`pressure`] and [`evening`] decide which open segments end early, and where the next ones go. The first follows the
+//! load, and the second evens out what that leaves alone. Neither copies any data. [`disks`] decides which sealed
+//! segments move. See `docs/decisions/013-self-balancing.md`.
 
 pub mod disks;
+pub mod evening;
 mod leaders;
 pub mod pressure;
 
@@ -12,12 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::types::{HandoverCause, NodeId, Pressure, Rotation, SegmentUid};
+use walrus_common::types::{HandoverCause, NodeId, Pressure, SegmentUid};
 
-use self::leaders::Led;
 use crate::placement;
-use crate::placement::LiveNodes;
-use crate::state::{PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
+use crate::placement::{LiveNodes, Placer};
+use crate::state::{PartitionIndex, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
 
 /// Maximum number of steps of each kind in one plan.
 const STEPS_MAX: usize = 1000;
@@ -44,6 +44,18 @@ impl Leases {
         usable
     }
 
+    /// Returns the live nodes that are under pressure, or too close to it to take a new copy.
+    pub fn without_room(&self, state: &State) -> BTreeSet<NodeId> {
+        let is_short = |node_id| state.spaces.get(node_id).is_some_and(|space| !space.has_room_for(0));
+        self.live.keys().filter(|id| self.pressure(**id).is_high() || is_short(*id)).copied().collect_ordered()
+    }
+
+    /// Returns the live nodes whose disks are full, or under pressure from a lack of space.
+    pub fn out_of_space(&self, state: &State) -> BTreeSet<NodeId> {
+        let is_short = |node_id| state.spaces.get(node_id).is_some_and(|space| space.pressure().is_high());
+        self.live.keys().filter(|id| self.full.contains(id) || is_short(*id)).copied().collect_ordered()
+    }
+
     /// Returns true if every node that is not leaving holds a lease.
     pub fn covers_all_nodes(&self, state: &State) -> bool {
         state.nodes.keys().all(|node_id| self.live.contains_key(node_id) || state.leaving.contains(node_id))
@@ -59,12 +71,11 @@ pub fn expected_replicas(
     leader: NodeId,
 ) -> Vec<NodeId> {
     let up = state.nodes.iter().filter(|(node_id, _)| !down.contains(node_id));
-    let leases = Leases {
-        live: up.map(|(node_id, node)| (*node_id, node.incarnation_id)).collect_ordered(),
-        ..Leases::default()
-    };
-    let replicas = placement::next_replicas(state, &leases, replication_factor, leader, &[]);
-    replicas.into_iter().map(|replica| replica.node_id).collect()
+    let live = up.map(|(node_id, node)| (*node_id, node.incarnation_id)).collect_ordered();
+    let placer = Placer::new(state, &live, &BTreeSet::new(), replication_factor);
+    // Tools check this list long after they have read it, so it must not change with the free space.
+    let all: Vec<NodeId> = state.nodes.keys().copied().collect();
+    Some(placer.replicas(leader, &all, |_| ())).filter(|nodes| placer.placement(nodes).is_ok()).unwrap_or_default()
 }
 
 /// A request to roll over an open segment.
@@ -104,76 +115,24 @@ impl Plan {
     }
 }
 
-/// Returns the handovers that even out the leaders, and that give every open segment the followers that a new topic's
-/// would get.
-///
-/// Partitions with [`Rotation::Always`] change their leaders anyway, and a plan that reacted to that would never end.
-/// They are therefore balanced among themselves, and only if `with_rotating` is set.
-pub fn plan_handovers(state: &State, leases: &Leases, with_rotating: bool) -> Plan {
-    let nodes: Vec<NodeId> = leases.usable(state).into_keys().collect();
-    let config = |partition: &PartitionInfo| &state.topic_of(partition).config;
-    let movable = state.partitions.values().filter_map(|partition| {
-        let leader = nodes.binary_search(&partition.last().leader).ok()?;
-        // A rollover that cannot be placed would block the partition.
-        let can_store = placement::can_store(state, &leases.live, &leases.full, config(partition).replicas);
-        let led = Led { topic: state.topic_of(partition).id, leader };
-        (can_store && partition.last().phase == Phase::Open).then_some((partition, led))
-    });
-    let (mut by_load, mut rotating, mut staying) = (Vec::new(), Vec::new(), Vec::new());
-    for (partition, led) in movable {
-        match config(partition).effective_rotation() {
-            Rotation::Load => by_load.push((partition, led)),
-            Rotation::Always => rotating.push((partition, led)),
-            Rotation::Never => staying.push(partition),
-        }
-    }
+/// Returns the handovers for the open segments that are not on the nodes of their reassignment, because one of those
+/// was down or the operator's request was interrupted. `misplaced` is the caller's index of such partitions.
+pub fn plan_reassignments(state: &State, leases: &Leases, misplaced: &mut PartitionIndex) -> Plan {
+    let is_misplaced = |partition: &PartitionInfo| {
+        let last = partition.last();
+        last.phase == Phase::Open && last.nodes().any(|node_id| partition.is_reassigned_from(node_id))
+    };
 
     let mut plan = Plan::default();
-    for (group, steps_max) in [(by_load, STEPS_MAX), (rotating, if with_rotating { STEPS_MAX } else { 0 })] {
-        let (partitions, mut led): (Vec<&PartitionInfo>, Vec<Led>) = group.into_iter().unzip();
-        plan.is_partial |= leaders::balance(nodes.len(), &mut led, steps_max) == STEPS_MAX;
-        for (partition, led) in partitions.into_iter().zip(led) {
-            if nodes[led.leader] == partition.last().leader {
-                staying.push(partition);
-            } else {
-                plan.add(partition, vec![nodes[led.leader]], HandoverCause::Balance);
-            }
+    for partition in misplaced.filter(state, is_misplaced) {
+        if let Some(reassignment) = &partition.reassignment
+            && leases.live.contains_key(&partition.last().leader)
+            && placement::reassignment_nodes(state, leases, partition).is_some()
+        {
+            plan.add(partition, reassignment.replicas.clone(), HandoverCause::Reassignment);
         }
-    }
-
-    // Otherwise a partition could be rolled over now, and again for a new leader in the next plan.
-    if !plan.is_partial {
-        replace_followers(state, leases, staying, &mut plan);
     }
     plan
-}
-
-/// Adds the partitions that should have other followers, because a node or a rack has been added or has returned. With
-/// [`Rotation::Never`], those are only the partitions that lack a replica or a rack.
-fn replace_followers(state: &State, leases: &Leases, partitions: Vec<&PartitionInfo>, plan: &mut Plan) {
-    let mut next_sets: SmallMap<(NodeId, u32, &[Replica]), Vec<Replica>> = SmallMap::new();
-    let mut steps = 0;
-    for partition in partitions {
-        let last = partition.last();
-        let config = &state.topic_of(partition).config;
-        let kept = if config.effective_rotation() == Rotation::Never { &last.replicas[..] } else { &[] };
-        let next = next_sets
-            .entry((last.leader, config.replicas, kept))
-            .or_insert_with(|| placement::next_replicas(state, leases, config.replicas, last.leader, kept));
-
-        // A follower that is down keeps its place unless another node can take it. A node under pressure gets a replica
-        // only if one is missing.
-        let added = || next.iter().filter(|replica| !last.replicas.contains(replica));
-        let has_room = added().all(|replica| !leases.pressure(replica.node_id).is_high());
-        if added().count() > 0 && next.len() >= last.replicas.len() + usize::from(!has_room) {
-            plan.add(partition, next.iter().map(|replica| replica.node_id).collect(), HandoverCause::Balance);
-            steps += 1;
-        }
-        if steps == STEPS_MAX {
-            plan.is_partial = true;
-            return;
-        }
-    }
 }
 
 #[cfg(test)]

@@ -3,9 +3,12 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use walrus_common::types::Rotation;
+
+use super::evening::Restraints;
 use super::*;
-use crate::state::fixtures::{cluster_in_racks, create_topic};
-use crate::state::{Closing, Command};
+use crate::state::fixtures::{cluster_in_racks, create_topic, fill_disks};
+use crate::state::{Closing, Command, INTERNAL_TOPICS, LEADER_RACKS};
 
 pub(super) fn leases(state: &State, live: &[u64]) -> Leases {
     let live = live.iter().map(|id| (NodeId(*id), state.nodes[&NodeId(*id)].incarnation_id)).collect();
@@ -28,8 +31,12 @@ fn create(state: &mut State, live: &[u64], name: &str, partitions: u32, rotation
 
 /// Carries out one plan, and returns its number of handovers.
 fn balance(state: &mut State, live: &[u64], with_rotating: bool) -> usize {
+    balance_with(state, live, Restraints { skips_rotating: !with_rotating, ..Restraints::default() })
+}
+
+fn balance_with(state: &mut State, live: &[u64], restraints: Restraints) -> usize {
     let leases = leases(state, live);
-    let plan = plan_handovers(state, &leases, with_rotating);
+    let plan = evening::plan(state, &leases, &Restraints { without_room: leases.without_room(state), ..restraints });
     carry_out(state, &leases, plan, 0)
 }
 
@@ -92,8 +99,96 @@ fn a_topic_that_never_rotates_takes_a_new_node_only_for_a_missing_rack() {
 fn a_large_imbalance_takes_several_plans() {
     let mut state = cluster_in_racks(&[""; 3]);
     create(&mut state, &[1, 2], "t", 3 * STEPS_MAX as u32 + 3, Rotation::Load);
-    assert!(plan_handovers(&state, &leases(&state, &[1, 2, 3]), true).is_partial);
+    assert!(evening::plan(&state, &leases(&state, &[1, 2, 3]), &Restraints::default()).is_partial);
     assert_eq!(balance(&mut state, &[1, 2, 3], true), STEPS_MAX);
+}
+
+#[test]
+fn the_idle_partitions_are_evened_out_while_a_hot_one_stays() {
+    let mut state = cluster_in_racks(&[""; 4]);
+    create(&mut state, &[1, 2, 3], "idle", 12, Rotation::Load);
+    create(&mut state, &[1, 2, 3], "hot", 1, Rotation::Load);
+    let before = state.named("hot").last().clone();
+
+    let restraints = Restraints { hot: [state.named("hot").id].into(), ..Restraints::default() };
+    balance_with(&mut state, &[1, 2, 3, 4], restraints);
+    assert_eq!(shares(&state), [(4, 10), (3, 10), (3, 10), (3, 9)]);
+    assert_eq!(*state.named("hot").last(), before);
+}
+
+#[test]
+fn a_disk_that_fills_and_empties_moves_no_idle_partition_twice() {
+    let (mut state, all) = (cluster_in_racks(&[""; 6]), [1, 2, 3, 4, 5, 6]);
+    fill_disks(&mut state, &[3]);
+    create(&mut state, &all, "t", 24, Rotation::Load);
+    assert_eq!((balance(&mut state, &all, true), shares(&state)[2]), (0, (0, 0)));
+
+    fill_disks(&mut state, &[]);
+    balance(&mut state, &all, true);
+    assert_eq!(shares(&state), [(4, 12); 6]);
+    for full in [&[3][..], &[], &[3], &[]] {
+        fill_disks(&mut state, full);
+        assert_eq!(balance(&mut state, &all, true), 0);
+    }
+}
+
+#[test]
+fn a_rack_is_regained_as_soon_as_its_node_has_room_even_by_a_hot_partition() {
+    let (mut state, all) = (cluster_in_racks(&["a", "a", "b", "b", "c"]), [1, 2, 3, 4, 5]);
+    create(&mut state, &all[..4], "t", 1, Rotation::Load);
+    let restraints = Restraints { hot: [state.named("t").id].into(), ..Restraints::default() };
+    for (full, exposed) in [(&[5][..], 1), (&[], 0)] {
+        fill_disks(&mut state, full);
+        balance_with(&mut state, &all, restraints.clone());
+        assert_eq!(state.rack_exposed_segments(), exposed);
+    }
+}
+
+/// Returns six nodes, of which 1 and 2 are in rack a, 3 and 4 in b, and 5 and 6 in c. Leaders belong in b, then in c.
+pub(super) fn cluster_with_leader_racks() -> State {
+    let mut state = cluster_in_racks(&["a", "a", "b", "b", "c", "c"]);
+    state.apply(&Command::SetDefaults { version: 0, values: [(LEADER_RACKS.to_owned(), "b,c".to_owned())].into() });
+    state
+}
+
+/// Ends all segments as leaders do that stop, if their nodes are not `live`.
+fn fail_over(state: &mut State, live: &[u64]) {
+    let orphaned = state.partitions.values().filter(|partition| !live.contains(&partition.last().leader.0));
+    let at = |it: &PartitionInfo| SegmentAt { uid: it.last().uid(it.id), epoch: it.last().epoch };
+    let closings =
+        orphaned.map(|partition| Closing { hands_over: true, ..Closing::new(at(partition), 0, 0) }).collect();
+    let leases = leases(state, live);
+    commit(state, &leases, Command::SealAndOpen { closings, at_ms: 0 });
+}
+
+#[test]
+fn leaders_leave_their_rack_only_when_all_its_nodes_fail_and_then_return() {
+    for (name, rotation) in [("t", Rotation::Load), ("t", Rotation::Never), (INTERNAL_TOPICS[0], Rotation::Load)] {
+        let (mut state, all) = (cluster_with_leader_racks(), [1, 2, 3, 4, 5, 6]);
+        let led = |state: &State| shares(state).into_iter().map(|(led, _)| led).collect::<Vec<_>>();
+        create(&mut state, &all, name, 12, rotation);
+        assert_eq!(led(&state), [0, 0, 6, 6, 0, 0]);
+
+        fail_over(&mut state, &[1, 2, 4, 5, 6]);
+        assert_eq!(led(&state), [0, 0, 0, 12, 0, 0]);
+        fail_over(&mut state, &[1, 2, 5, 6]);
+        assert_eq!(led(&state), [0, 0, 0, 0, 6, 6]);
+
+        balance(&mut state, &all, true);
+        assert_eq!((led(&state), state.rack_exposed_segments()), (vec![0, 0, 6, 6, 0, 0], 0));
+        assert_eq!(balance(&mut state, &all, true), 0);
+    }
+}
+
+#[test]
+fn a_topic_overrides_the_racks_of_the_cluster() {
+    let (mut state, all) = (cluster_with_leader_racks(), [1, 2, 3, 4, 5, 6]);
+    create(&mut state, &all, "t", 6, Rotation::Load);
+    for (racks, led) in [("a", [3, 3, 0, 0, 0, 0]), ("", [1; 6])] {
+        state.topics.get_mut("t").expect("was created").config.set(LEADER_RACKS, Some(racks));
+        balance(&mut state, &all, true);
+        assert!(shares(&state).into_iter().map(|(led, _)| led).eq(led), "{racks}: {:?}", shares(&state));
+    }
 }
 
 proptest! {

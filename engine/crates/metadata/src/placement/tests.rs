@@ -1,7 +1,9 @@
+use walrus_common::causes::RecoveryCause;
+use walrus_common::collections::CollectOrdered;
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 
 use super::*;
-use crate::state::{Closing, fixtures};
+use crate::state::{Closing, Placement, fixtures};
 
 /// Fills in a command that is alone in its entry.
 fn fill_in(
@@ -235,7 +237,8 @@ fn segments_that_end_together_do_not_all_go_to_the_node_that_leads_the_fewest() 
 #[test]
 fn a_partition_that_the_leader_has_not_applied_yet_is_not_placed() {
     let (mut known, segment) = with_topic(0);
-    let begin_seal = || Command::BeginSeal { segments: vec![segment], recoverers: Vec::new() };
+    let begin_seal =
+        || Command::BeginSeal { segments: vec![segment], recoverers: Vec::new(), cause: RecoveryCause::Unknown };
     let filled = |state: &State| fill_in(&mut begin_seal(), state, &live(&[1, 2, 3]), &BTreeSet::new(), 0);
     assert_eq!(filled(&state(3)), Err(PlacementError::UnknownPartition));
     assert_eq!(filled(&known), Ok(()));

@@ -17,7 +17,7 @@ pub(super) fn applied(state: &State, command: &Command, outcome: &Outcome) {
         (Command::CreateTopic { config, .. }, Outcome::Created(id)) => {
             (0..u64::from(config.partitions)).for_each(|number| opened(state, PartitionId(id.0 + number)));
         }
-        (Command::BeginSeal { segments, recoverers }, Outcome::Applied(done)) => {
+        (Command::BeginSeal { segments, recoverers, .. }, Outcome::Applied(done)) => {
             for ((at, to), _) in segments.iter().zip(recoverers).zip(done).filter(|(_, done)| **done) {
                 let step = Step::BeginSeal { epoch: at.epoch.next(), recoverer: to.node_id, run: to.incarnation_id };
                 segment(NodeId::NONE, at.uid, step);

@@ -4,15 +4,17 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use walrus_common::causes::RecoveryCause;
 use walrus_common::counts::Holes;
-use walrus_common::level::Level;
+use walrus_common::disk_space::DiskSpace;
+use walrus_common::level::{Level, is_default};
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_security::Secret;
 use walrus_security::access::Change;
 
 use super::{
-    CompactionStep, CursorInfo, Incarnation, NodeInfo, OwnerToken, ProducerFilter, Replica, SecurityMode,
-    SettingValues, ThrottleRates, TopicConfig,
+    CompactionStep, CursorInfo, Incarnation, NodeInfo, OwnerToken, ProducerFilter, ReassignmentChange, Replica,
+    SecurityMode, SettingValues, ThrottleRates, TopicConfig,
 };
 
 /// Identifies a segment at an epoch. A command that names an outdated epoch is stale.
@@ -209,6 +211,9 @@ pub enum Command {
         segments: Vec<SegmentAt>,
         /// The recoverer of each segment. Filled in by the Raft leader.
         recoverers: Vec<Incarnation>,
+        /// Only for the metrics. It changes no state.
+        #[serde(default, skip_serializing_if = "is_default")]
+        cause: RecoveryCause,
     },
     /// Atomically seals segment N at its final count and opens segment N+1 at the next epoch.
     SealAndOpen {
@@ -227,6 +232,10 @@ pub enum Command {
         /// The new replica set. Each replica is complete, verified and fsynced.
         to: Vec<Replica>,
     },
+    /// Records the space on a node's disk. Needs [`Level::SPACE_REPORTS`].
+    ReportSpace { by: Incarnation, space: DiskSpace },
+    /// Starts, replaces or cancels reassignments. Needs [`Level::REASSIGNMENTS`].
+    Reassign { changes: Vec<ReassignmentChange> },
     /// Records that no replica of a sealed segment holds more than its first `left` records.
     RecordLoss {
         uid: SegmentUid,

@@ -23,6 +23,9 @@ pub const OWNER: &str = "walrus.owner";
 /// The topic setting that overrides [`TopicConfig::rotation`].
 pub const ROTATION: &str = "walrus.rotation";
 
+/// The topic setting that lists the racks in which the leaders belong. See [`State::leader_racks`](super::State::leader_racks).
+pub const LEADER_RACKS: &str = "walrus.leader.racks";
+
 /// Retention deletes whole segments. Unless a topic chooses their size and age, it has at least this many.
 const SEGMENTS_KEPT_MIN: u64 = 8;
 /// Compaction never reaches the open segment. Unless a topic chooses an age, that rolls over after a week, as in Kafka.

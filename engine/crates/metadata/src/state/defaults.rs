@@ -56,9 +56,14 @@ impl TopicDefaults {
         self.version
     }
 
+    /// Returns the default of a setting, if one is set.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        self.dynamic.get(name).or(self.agreed.get(name)).map(String::as_str)
+    }
+
     /// Returns the default replication factor, if one is set.
     pub fn replicas(&self) -> Option<u32> {
-        self.dynamic.get(REPLICATION_FACTOR).or(self.agreed.get(REPLICATION_FACTOR))?.parse().ok()
+        self.value(REPLICATION_FACTOR)?.parse().ok()
     }
 
     /// Returns the values that topics inherit.

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use walrus_common::types::{AckPolicy, Durability, NodeId, Rotation, split_partition};
+use walrus_common::disk_space::DiskSpace;
+use walrus_common::types::{AckPolicy, Durability, NodeId, Offset, Rotation, split_partition};
 
-use super::{AppendRules, Command, NodeInfo, PartitionInfo, Placement, Replica, State, TopicConfig};
+use super::{
+    AppendRules, Command, NodeInfo, PartitionInfo, Phase, Placement, Replica, SegmentInfo, State, TopicConfig,
+};
 
 /// Returns the settings of a topic with one partition, segments of 10 records or 1,000 bytes, and no retention limit.
 pub fn topic_config(replicas: u32) -> TopicConfig {
@@ -69,6 +72,27 @@ pub fn cluster_in_racks(racks: &[&str]) -> State {
         state.apply(&Command::RegisterNode { node_id: NodeId(node_id), info });
     }
     state
+}
+
+/// Gives all nodes disks of 10 GiB. Those of the `full` nodes are under pressure, and the others are empty.
+pub fn fill_disks(state: &mut State, full: &[u64]) {
+    for node_id in state.nodes.keys() {
+        let free_bytes = if full.contains(&node_id.0) { 1 << 30 } else { 10 << 30 };
+        state.spaces.insert(*node_id, DiskSpace { total_bytes: 10 << 30, free_bytes });
+    }
+}
+
+/// Puts sealed segments of one record and this many `bytes` before a new partition's open one, one on each of `sets`.
+pub fn seal_on(state: &mut State, name: &str, sets: &[&[u64]], bytes: u64) {
+    let open = state.named(name).last().clone();
+    let at = |index: usize| SegmentInfo { number: index as u64 + 1, base_offset: Offset(index as u64), ..open.clone() };
+    let sealed = sets.iter().enumerate().map(|(index, set)| SegmentInfo {
+        phase: Phase::Sealed { count: 1, bytes, at_ms: 0 },
+        replicas: set.iter().copied().map(replica).collect(),
+        write_quorum: set.len() as u32 / 2 + 1,
+        ..at(index)
+    });
+    state.named_mut(name).segments = sealed.chain([at(sets.len())]).collect::<Vec<_>>().into();
 }
 
 /// Returns the command that registers a node with this generation and disk.

@@ -25,9 +25,11 @@ mod partition;
 mod partitions;
 mod producers;
 mod racks;
+mod reassignment;
 mod security;
 pub mod segment_spec;
 mod segments;
+mod spaces;
 mod survivor;
 mod throttles;
 pub mod timeline;
@@ -39,13 +41,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 pub use walrus_common::counts::Loss;
+use walrus_common::disk_space::DiskSpace;
 use walrus_common::level::{Level, is_default};
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_security::access::Access;
 
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionState, CompactionStep};
-pub use self::config::{AppendRules, Compaction, Mirror, OWNER, ROTATION, SEGMENT_BYTES, Tiering, TopicConfig};
+pub use self::config::{
+    AppendRules, Compaction, LEADER_RACKS, Mirror, OWNER, ROTATION, SEGMENT_BYTES, Tiering, TopicConfig,
+};
 pub use self::cursors::CursorInfo;
 pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};
 pub use self::nodes::{DEFAULT_LISTENER, NodeInfo};
@@ -55,6 +60,7 @@ use self::partition::open_segment;
 pub use self::partition::{PartitionInfo, Phase, Replica, SegmentInfo};
 pub use self::partitions::{PartitionIndex, Partitions, PartitionsVersion, Totals};
 pub use self::producers::ProducerFilter;
+pub use self::reassignment::{Reassignment, ReassignmentChange};
 pub use self::security::{SecurityMode, SecurityModes};
 pub use self::segments::{ChainVersion, Segments};
 pub use self::survivor::{Holdings, Remains};
@@ -112,6 +118,9 @@ pub struct State {
     /// Identifies this cluster in its bucket.
     #[serde(default, skip_serializing_if = "is_default")]
     pub owner_tokens: OwnerTokens,
+    /// The space that each node has last reported. It is empty below [`Level::SPACE_REPORTS`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub spaces: BTreeMap<NodeId, DiskSpace>,
 }
 
 impl State {
@@ -129,6 +138,7 @@ impl State {
             Command::LeaveNode { node_id, generation, lost } => self.leave_node(*node_id, *generation, *lost),
             Command::RemoveNode { node_id, generation } => self.remove_node(*node_id, *generation),
             Command::ReportSecurity { by, mode } => self.report_security(*by, *mode),
+            Command::ReportSpace { by, space } => self.report_space(*by, *space),
             Command::SetLevel { level } => self.set_level(*level),
             Command::CreateTopic { name, config, placement, others, at_ms } => {
                 self.create_topic(name, config, placement, others, *at_ms)
@@ -144,7 +154,7 @@ impl State {
             Command::SetThrottles { node_id, from, to } => self.set_throttles(*node_id, *from, *to),
             Command::DeleteRecords { partition_id, upto } => self.delete_records(*partition_id, *upto),
             Command::DeleteTopic { name, id } => self.delete_topic(name, *id),
-            Command::BeginSeal { segments, recoverers } => {
+            Command::BeginSeal { segments, recoverers, .. } => {
                 let recoverer = |index: usize| recoverers.get(index).copied().unwrap_or_default();
                 let seal = |(index, at): (usize, &SegmentAt)| self.begin_seal(*at, recoverer(index));
                 Outcome::Applied(segments.iter().enumerate().map(seal).collect())
@@ -159,6 +169,9 @@ impl State {
                     .find(|(_, node)| node.incarnation_id == *incarnation_id)
                     .map(|(node_id, _)| *node_id);
                 proposer.map_or(Outcome::Stale, |proposer| self.set_replicas(proposer, *uid, from, to))
+            }
+            Command::Reassign { changes } => {
+                Outcome::Applied(changes.iter().map(|change| self.reassign(change)).collect())
             }
             Command::RecordLoss { uid, replicas, count, left } => self.record_loss(*uid, replicas, *count, *left),
             Command::RecordGap { uid, replicas, records } => self.record_gap(*uid, replicas, records),

@@ -11,7 +11,7 @@ use super::cursors::{CursorInfo, move_cursors};
 use super::survivor::SEGMENTS_SKIPPED;
 use super::{
     Closing, CompactionState, EvictedBatch, Incarnation, Loss, Offloaded, Outcome, Placement, ProducerFilter,
-    SegmentAt, Segments, State, TopicConfig, TransactionBounds,
+    Reassignment, SegmentAt, Segments, State, TopicConfig, TransactionBounds,
 };
 
 /// The location of one replica. It includes the disk id, because a node that returns with a new disk no longer has the
@@ -102,14 +102,24 @@ impl SegmentInfo {
         self.max_time_ms.unwrap_or(i64::MAX)
     }
 
+    /// Returns the nodes of the replica set.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.replicas.iter().map(|replica| replica.node_id)
+    }
+
     /// Returns the nodes of an open segment, starting with its leader.
     pub fn leader_and_followers(&self) -> Vec<NodeId> {
-        let followers = self.replicas.iter().map(|replica| replica.node_id).filter(|node_id| *node_id != self.leader);
+        let followers = self.nodes().filter(|node_id| *node_id != self.leader);
         std::iter::once(self.leader).chain(followers).collect()
     }
 
     pub fn is_sealed(&self) -> bool {
         matches!(self.phase, Phase::Sealed { .. })
+    }
+
+    /// Returns the size of its file, or 0 unless it is sealed.
+    pub fn sealed_bytes(&self) -> u64 {
+        if let Phase::Sealed { bytes, .. } = self.phase { bytes } else { 0 }
     }
 }
 
@@ -169,6 +179,9 @@ pub struct PartitionInfo {
     /// The producers of the latest segments that have few replicas, with their segment numbers in ascending order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub segment_producers: Vec<(u64, ProducerFilter)>,
+    /// Present while an operator's reassignment is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reassignment: Option<Box<Reassignment>>,
 }
 
 impl PartitionInfo {
@@ -198,6 +211,7 @@ impl PartitionInfo {
             evicted_batches: self.evicted_batches.clone(),
             aborted_by_loss: self.aborted_by_loss.clone(),
             segment_producers: self.segment_producers.clone(),
+            reassignment: self.reassignment.clone(),
             ..*self
         }
     }

@@ -63,6 +63,7 @@ impl State {
             let partition = self.partitions.get_mut(&id).expect("the id was just listed");
             partition.skips_ahead = true;
             partition.compaction.claim = None;
+            partition.reassignment = None;
             // The step names a pass's output, and a survivor may hold one that this state does not list.
             partition.compaction.steps += STEPS_SKIPPED;
             partition.segments.edit(partition.segments.len() - 1, |last| {
@@ -96,6 +97,7 @@ impl State {
         self.generations.insert(node_id, info.generation);
         self.nodes = [(node_id, info)].collect_ordered();
         self.throttles.nodes.retain(|id, _| *id == node_id);
+        self.spaces.clear();
         self.leaving.clear();
         self.declared_dead.clear();
         self.leave_bucket();
@@ -108,6 +110,7 @@ impl State {
         let reduce = |partition_id| {
             let partition = self.partitions.get_mut(&partition_id).expect("the id was just listed");
             partition.compaction.claim = None;
+            partition.reassignment = None;
             let mut missing = partition.keep_sealed(&replica, held);
             let last = partition.last();
             let uid = SegmentUid { partition_id, number: last.number };

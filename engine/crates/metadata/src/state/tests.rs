@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use walrus_common::causes::RecoveryCause;
 use walrus_common::types::{Epoch, Offset};
 
 pub(crate) use super::fixtures::register;
@@ -95,7 +96,8 @@ fn an_empty_segment_leaves_the_chain_and_its_number_is_not_used_again() {
 
 #[test]
 fn a_fence_makes_every_older_epoch_stale() {
-    let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
+    let fence =
+        Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new(), cause: RecoveryCause::Unknown };
     let (state, outcomes) = run(&[create("t"), fence, seal(at(1, 1, 1), 10), seal(at(1, 1, 2), 9)]);
     assert_eq!(outcomes[2], Outcome::Applied(vec![false]));
     assert_eq!(outcomes[3], Outcome::Applied(vec![true]));
@@ -112,7 +114,8 @@ fn a_sealed_count_never_changes() {
 
 #[test]
 fn offsets_are_not_reused_after_a_possible_loss() {
-    let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
+    let fence =
+        Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new(), cause: RecoveryCause::Unknown };
     let (state, _) = run(&[create("t"), move_to(at(1, 1, 1), 9, 0), fence, seal_with_loss(at(1, 1, 2), 4)]);
     let partition = state.named("t");
     let next = partition.last().base_offset;
@@ -230,7 +233,8 @@ fn a_commit_from_before_a_seek_is_reported_as_stale() {
 
 #[test]
 fn cursors_move_only_through_the_open_segment_at_its_epoch() {
-    let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
+    let fence =
+        Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new(), cause: RecoveryCause::Unknown };
     let (state, outcomes) = run(&[create("t"), move_to(at(1, 1, 7), 8, 0), fence, move_to(at(1, 1, 2), 8, 0)]);
     assert_eq!(outcomes[1], Outcome::Applied(vec![false]));
     assert_eq!(outcomes[3], Outcome::Applied(vec![false]));
@@ -244,7 +248,8 @@ fn a_recoverer_sets_no_cursors() {
     let closing =
         |epoch| Closing { next: placement(), cursors: moves.clone(), ..Closing::new(at(1, 1, epoch), 10, 100) };
     let seal = |epoch| Command::SealAndOpen { closings: vec![closing(epoch)], at_ms: 6 };
-    let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new() };
+    let fence =
+        Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: Vec::new(), cause: RecoveryCause::Unknown };
     assert_eq!(run(&[create("t"), seal(1)]).0.named("t").cursors["g"].offset, Offset(3));
     assert!(run(&[create("t"), fence, seal(2)]).0.named("t").cursors.is_empty());
 }
@@ -290,7 +295,8 @@ fn an_unchanged_offset_refreshes_a_group_but_does_not_create_one() {
 #[test]
 fn segments_record_the_incarnations_of_leader_and_recoverer() {
     let recoverer = Incarnation { node_id: NodeId(2), incarnation_id: 9 };
-    let fence = Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: vec![recoverer] };
+    let fence =
+        Command::BeginSeal { segments: vec![at(1, 1, 1)], recoverers: vec![recoverer], cause: RecoveryCause::Unknown };
     let (state, _) = run(&[create("t"), fence]);
     assert_eq!(state.named("t").last().leader_incarnation, 7);
     assert_eq!(state.named("t").last().phase, Phase::Sealing { recoverer: NodeId(2), recoverer_incarnation: 9 });
@@ -373,7 +379,11 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
         (segment.clone(), 0..12u64).prop_map(|(segment, count)| seal(segment, count)),
         (segment.clone(), 0..12u64).prop_map(|(segment, count)| seal_with_loss(segment, count)),
         (1..4u64, 0..12u64, 0..12u64).prop_map(|(number, count, left)| record_loss(number, count, left)),
-        segment.clone().prop_map(|segment| Command::BeginSeal { segments: vec![segment], recoverers: Vec::new() }),
+        segment.clone().prop_map(|segment| Command::BeginSeal {
+            segments: vec![segment],
+            recoverers: Vec::new(),
+            cause: RecoveryCause::Unknown
+        }),
         (segment.clone(), 0..30u64, 0..3u64)
             .prop_map(|(segment, offset, generation)| move_to(segment, offset, generation)),
         (1..6u64, 0..30u64).prop_map(|(partition_id, upto)| Command::Trim {

@@ -53,7 +53,7 @@ impl State {
 
     /// Returns the partitions of a topic in order, or none if the topic does not exist.
     pub fn partitions_of<'a>(&'a self, topic: &str) -> impl Iterator<Item = &'a PartitionInfo> + use<'a> {
-        let ids = self.topics.get(topic).map(|topic| topic.partitions.as_slice()).unwrap_or_default();
+        let ids = self.topics.get(topic).map_or_default(|topic| topic.partitions.as_slice());
         ids.iter().map(|id| &self.partitions[id])
     }
 
@@ -135,6 +135,7 @@ impl State {
                 evicted_batches: None,
                 aborted_by_loss: Vec::new(),
                 segment_producers: Vec::new(),
+                reassignment: None,
                 transactions: None,
                 compaction: super::CompactionState::default(),
                 changed: number,

@@ -4,22 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use walrus_common::types::{NodeId, Offset};
+use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
 use walrus_context::error::BrokerError;
 
 use crate::partition::Partition;
 use crate::read::last_stable::last_stable_offset;
 use crate::{Log, producer_replay};
 
-/// How long a write waits for a write buffer before it checks the leader again. A stalled disk never frees buffers.
-const WRITE_BUFFER_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a write waits for a write buffer or for followers before it checks the leader again. A stalled disk never
+/// frees buffers, and a dead follower never catches up.
+const CAPACITY_TIMEOUT: Duration = Duration::from_millis(200);
 /// Interval between checks of an expired lease.
 const LEASE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The reason why no record was appended.
 #[derive(Debug)]
 pub enum Blocked {
-    /// The disk is behind: call [`Log::wait_for_capacity`], then try again.
+    /// The disk or the followers are behind: call [`Log::wait_for_capacity`], then try again.
     BackPressure(BackPressure),
     /// This node cannot act as the leader yet: call [`Log::wait_until_ready`], then try again.
     NotReady(NotReady),
@@ -29,6 +30,12 @@ pub enum Blocked {
     Deleted,
     /// The Kafka record batch duplicates one in a sealed segment, which starts at this offset.
     Duplicate(Offset),
+    /// The producer's previous batch may not have arrived yet: try again later, and in the end without
+    /// [`BatchOptions::may_overtake`](super::BatchOptions::may_overtake).
+    Overtaking {
+        /// It is certain that the partition has no batch of this producer, yet it would accept this one as the first.
+        lacks_first_batch: bool,
+    },
     Rejected(BrokerError),
 }
 
@@ -39,6 +46,10 @@ pub enum BackPressure {
     WriteBuffers,
     /// The partition is written faster than the device allows.
     Writeback,
+    /// This segment is written faster than its followers receive it.
+    Followers(SegmentUid),
+    /// A rollover of this partition waits for the followers to receive the last records.
+    Drain(PartitionId),
 }
 
 /// The reason why a node cannot append although it knows no other leader.
@@ -75,8 +86,21 @@ impl Log {
     /// Waits until the append is worth another attempt. It may be blocked again, or find another leader.
     pub async fn wait_for_capacity(&self, lacking: BackPressure) {
         match lacking {
-            BackPressure::WriteBuffers => drop(timeout(WRITE_BUFFER_TIMEOUT, self.store.pool_available()).await),
+            BackPressure::WriteBuffers => drop(timeout(CAPACITY_TIMEOUT, self.store.pool_available()).await),
             BackPressure::Writeback => self.store.wait_for_writeback().await,
+            BackPressure::Drain(id) => {
+                let Some(partition) = self.partitions.by_id(id) else {
+                    return tokio::time::sleep(LEASE_INTERVAL).await;
+                };
+                let drained =
+                    partition.wait_for(|chain| (!chain.is_draining || !chain.is_rolling_over()).then_some(()));
+                let _ = timeout(CAPACITY_TIMEOUT, drained).await;
+            }
+            BackPressure::Followers(uid) => match self.led.get(uid) {
+                Some((segment, leading)) => drop(timeout(CAPACITY_TIMEOUT, leading.wait_for_followers(&segment)).await),
+                // The segment has ended, and the partition is about to show that.
+                None => tokio::time::sleep(LEASE_INTERVAL).await,
+            },
         }
     }
 

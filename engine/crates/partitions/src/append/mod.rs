@@ -17,7 +17,7 @@ use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{AppendRules, SegmentAt};
 use walrus_security::acl::ResourceType;
-use walrus_store::{Appended, Fsync, Role, Segment, SplitPolicy, StoreError};
+use walrus_store::{Appended, Fsync, Segment, SplitPolicy, StoreError};
 
 pub use self::blocked::{BackPressure, Blocked, NotReady};
 use super::Log;
@@ -43,6 +43,7 @@ pub enum Payload<'a> {
 
 /// What the leader must know about the request that carries a Kafka record batch.
 #[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct BatchOptions {
     /// An earlier batch of this producer was rejected, and the producer will retry it. The leader must not accept this
     /// batch as the first one of an unknown producer, because the earlier batch would then be out of order.
@@ -53,15 +54,35 @@ pub struct BatchOptions {
     pub is_version_2: bool,
     /// The user who sent the batch, or `None` in open mode.
     pub user: Option<NameHash>,
+    /// The producer's previous batch may still be on its way through a former leader, so a batch that does not follow
+    /// the last stored one is [`Blocked::Overtaking`].
+    pub may_overtake: bool,
+    /// For a forwarded batch: the only segment and epoch that may store it.
+    pub at: Option<SegmentAt>,
 }
 
 impl BatchOptions {
     /// The options of a batch that the broker has built itself.
-    pub const INTERNAL: BatchOptions =
-        BatchOptions { is_behind: false, acks_all: true, is_version_2: false, user: None };
+    pub const INTERNAL: BatchOptions = BatchOptions {
+        is_behind: false,
+        acks_all: true,
+        is_version_2: false,
+        user: None,
+        may_overtake: false,
+        at: None,
+    };
 }
 
 impl Payload<'_> {
+    /// Returns the only segment and epoch that may store a forwarded payload.
+    fn at(&self) -> Option<SegmentAt> {
+        match self {
+            Payload::Forwarded { at, .. } => Some(*at),
+            Payload::Batch { options, .. } => options.at,
+            Payload::Records(..) | Payload::List(_) => None,
+        }
+    }
+
     /// Returns the size of the `accepted` leading records. Lists and batches are accepted whole.
     fn bytes(&self, accepted: u64) -> usize {
         match self {
@@ -178,10 +199,6 @@ impl Log {
         }
         let acks_all = !matches!(payload, Payload::Batch { options, .. } if !options.acks_all);
         let target = open_segment(self, partition, acks_all)?;
-        let spec = target.segment.spec();
-        if matches!(payload, Payload::Forwarded { at, .. } if at != SegmentAt { uid: spec.uid, epoch: spec.epoch }) {
-            return Err(Blocked::NotReady(NotReady::OtherSegment));
-        }
         append_to(self, partition, target, payload)
     }
 
@@ -203,23 +220,6 @@ impl Log {
             Target { fsync, ..target },
             Payload::Batch { batch, options: BatchOptions::INTERNAL },
         )
-    }
-
-    /// Appends a batch without a producer id that another node has received with `acks=0`, but only if `at` is still
-    /// the open segment and epoch.
-    pub fn append_forwarded_batch(
-        self: &Arc<Self>,
-        partition: &Arc<Partition>,
-        at: SegmentAt,
-        batch: RecordBatch<'_>,
-    ) -> Result<Accepted, Blocked> {
-        let target = open_segment(self, partition, false)?;
-        let spec = target.segment.spec();
-        if at != (SegmentAt { uid: spec.uid, epoch: spec.epoch }) {
-            return Err(Blocked::NotReady(NotReady::OtherSegment));
-        }
-        let options = BatchOptions { acks_all: false, ..BatchOptions::INTERNAL };
-        append_to(self, partition, target, Payload::Batch { batch, options })
     }
 
     /// Runs the checks of an append without appending anything. If the partition still rejects appends, the checks
@@ -248,7 +248,7 @@ fn append_idempotent<E: From<Blocked>>(
     partition: &Arc<Partition>,
     batch: RecordBatch<'_>,
     sequence: ProducerSequence,
-    BatchOptions { is_behind, acks_all, is_version_2, user }: BatchOptions,
+    BatchOptions { is_behind, acks_all, is_version_2, user, may_overtake, .. }: BatchOptions,
     append: impl FnOnce(Target) -> Result<Accepted, E>,
 ) -> Result<Accepted, E> {
     // Hold the lock until the batch is recorded in the producer table. Otherwise a retry that arrives on another
@@ -267,10 +267,6 @@ fn append_idempotent<E: From<Blocked>>(
         return Err(Blocked::NotReady(NotReady::UnreadProducer).into());
     }
 
-    let too_early = || {
-        let text = "an earlier batch was rejected and must be retried first";
-        Err(Blocked::Rejected(BrokerError::not_ready(text)).into())
-    };
     let is_foreign = producers.is_foreign(sequence.producer_id, user);
     let classified = if is_version_2 && producers.has_never_seen(sequence.producer_id) {
         classify_first(&sequence)
@@ -285,12 +281,22 @@ fn append_idempotent<E: From<Blocked>>(
         let text = format!("producer id {} is used by another user; create a new producer", sequence.producer_id);
         Err(BrokerError::new(ErrorKind::Forbidden(ResourceType::Topic), text))
     };
-    let status = match classified {
-        Ok(BatchStatus::New) if is_behind && (is_foreign || !producers.knows(&sequence)) => return too_early(),
-        Err(rejection) if is_behind && rejection.kind == ErrorKind::OutOfOrderSequence => return too_early(),
-        Ok(status) => status,
-        Err(rejection) => return Err(reject_if_leader(log, partition, rejection).into()),
+
+    // Either the batch leaves a gap, or the table cannot tell whether it does.
+    let may_be_early = || match &classified {
+        Ok(BatchStatus::New) => is_foreign || !producers.knows(&sequence),
+        Ok(_) => false,
+        Err(rejection) => rejection.kind == ErrorKind::OutOfOrderSequence,
     };
+    if is_behind && may_be_early() {
+        let text = "an earlier batch was rejected and must be retried first";
+        return Err(Blocked::Rejected(BrokerError::not_ready(text)).into());
+    }
+    if may_overtake && sequence.first != 0 && may_be_early() && partition.history().had_other_leader {
+        let lacks_first_batch = classified.is_ok() && producers.has_never_seen(sequence.producer_id);
+        return Err(Blocked::Overtaking { lacks_first_batch }.into());
+    }
+    let status = classified.map_err(|rejection| reject_if_leader(log, partition, rejection))?;
 
     match status {
         BatchStatus::Duplicate(offset) if offset < base_offset => {
@@ -335,6 +341,17 @@ fn open_segment(log: &Arc<Log>, partition: &Arc<Partition>, acks_all: bool) -> R
     let last = chain.last();
     let segment = match (&chain.writing, &last.segment) {
         (AppendState::Open, Some(segment)) => segment.clone(),
+        // A drain takes as long as the links need. It must not use up the time that a request waits for a leader.
+        (AppendState::RollingOver, Some(segment))
+            if chain.is_draining && chain.is_rolling_over() && segment.committed() < segment.next_index() =>
+        {
+            let segment = segment.clone();
+            drop(chain);
+            if !crate::watchdog::is_progressing(log, &segment) {
+                log.failed_write(partition, &"its records wait for a disk or a replica that is stalled");
+            }
+            return Err(Blocked::BackPressure(BackPressure::Drain(partition.id)));
+        }
         (AppendState::Open, None) | (AppendState::RollingOver, _) => {
             drop(chain);
             log.failed_write(partition, &"its next segment is not open yet");
@@ -379,14 +396,20 @@ fn append_to(
 ) -> Result<Accepted, Blocked> {
     let Target { segment, base_offset, rules, .. } = &target;
 
+    if payload.at().is_some_and(|at| at != SegmentAt { uid: segment.spec().uid, epoch: segment.spec().epoch }) {
+        return Err(Blocked::NotReady(NotReady::OtherSegment));
+    }
     if !log.context.lease.is_valid() {
         return Err(Blocked::NotReady(NotReady::NoLease));
     }
     if rules.is_mirror {
         return Err(mirror::read_only().into());
     }
-    if segment.is_throttled(Role::Leader) {
+    if segment.is_throttled() {
         return Err(Blocked::BackPressure(BackPressure::Writeback));
+    }
+    if segment.is_backlogged() {
+        return Err(Blocked::BackPressure(BackPressure::Followers(segment.spec().uid)));
     }
     // Markers are exempt from the owner's storage limit. Otherwise an open transaction could never end, and would block
     // `read_committed` consumers.

@@ -34,7 +34,7 @@ impl Listing {
     /// Rebuilds the list of a damaged manifest from the newest intact one, and from the labels of the other objects.
     pub async fn rebuild(folder: &Folder, id: PartitionId, lost: &Offloaded) -> Result<Self, BucketError> {
         let names = folder.list(id).await?;
-        let listed = folder.newest_manifest(id, &names).await?.0.map(|other| other.segments).unwrap_or_default();
+        let listed = folder.newest_manifest(id, &names).await?.0.map_or_default(|other| other.segments);
         let known: BTreeSet<ObjectName> = listed.iter().map(SegmentObject::name).collect_ordered();
         let labels = folder.labels(id, names.iter().copied().filter(|name| !known.contains(name)).collect()).await?;
         let mut candidates: Vec<SegmentObject> = listed.into_iter().chain(labels.segments()).collect();

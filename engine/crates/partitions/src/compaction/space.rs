@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use walrus_common::types::PartitionId;
+use walrus_metadata::placement::sealed::{self, OUTPUT_SPACE_DIVISOR};
 use walrus_metadata::state::{Compaction, PartitionInfo};
 
 use super::{Cleaner, plan};
@@ -71,10 +73,13 @@ impl Cleaner {
         adapt(info, settings, self.available_bytes.load(Ordering::Relaxed))
     }
 
-    /// Returns true if the disk has enough space to let an output grow to `bytes` by merging another segment into it.
-    /// If not, the pass swaps the output in now, which frees the space of its inputs.
-    pub(super) fn has_space_to_merge(&self, bytes: u64) -> bool {
-        bytes <= self.log.store.available_bytes().saturating_add(self.log.store.reserve_bytes()) / 4
+    /// Returns true if the output's nodes should take in the segment `number`, and so let it grow to `bytes`. If not,
+    /// the pass swaps the output in now, which frees the space of its inputs.
+    pub(super) fn may_place(&self, partition_id: PartitionId, number: u64, bytes: u64) -> bool {
+        // This node's own figure is newer than its report, and the only one on a single node.
+        let free_bytes = self.log.store.available_bytes().saturating_add(self.log.store.reserve_bytes());
+        bytes <= free_bytes / OUTPUT_SPACE_DIVISOR
+            && self.log.context.metadata.view(|state| sealed::may_merge(state, partition_id, number, bytes))
     }
 }
 

@@ -13,9 +13,9 @@ use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{Offset, PartitionId};
 
 use super::{Attempt, Failures, LASTING};
-use crate::Log;
 use crate::partition::activity::Watcher;
 use crate::read::{Isolation, ReadRequest};
+use crate::{Log, watchdog};
 
 /// The time between two checks of a failure is a quarter of its age, within these limits. Old failures are checked less
 /// often because a check can be expensive: a read may download a chunk from the bucket.
@@ -54,9 +54,9 @@ async fn watch_commits(log: &Log) {
         let written = log.partitions.activities().take(Watcher::HangingWrites);
         for partition in written.iter().chain(before.keys()).filter_map(|id| log.partitions.by_id(*id)) {
             let high_watermark = partition.offsets().high_watermark;
-            if partition.led_segment().is_some_and(|open| open.next_index() > open.committed()) {
+            if let Some(open) = partition.led_segment().filter(|open| open.next_index() > open.committed()) {
                 pending.insert(partition.id, high_watermark);
-                if before.get(&partition.id) == Some(&high_watermark) {
+                if before.get(&partition.id) == Some(&high_watermark) && !watchdog::is_progressing(log, &open) {
                     let attempt = Attempt::Write { high_watermark: Some(high_watermark) };
                     log.failures.record(
                         &partition,
@@ -78,7 +78,7 @@ async fn check(log: &Arc<Log>, id: PartitionId, attempt: Attempt) {
             let isolation = if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
             let reply_bytes_max = log.context.config.readable_bytes_max();
             let request = ReadRequest { reply_bytes_max, format, isolation, ..ReadRequest::batches(offset, 1, 1) };
-            drop(log.read(&partition, request).await);
+            drop(log.read(&partition, request).await.and_then(|read| log.require_sendable(&partition, request, read)));
         }
         Attempt::Write { high_watermark } => log.check_writable(&partition, high_watermark.is_none()),
     }

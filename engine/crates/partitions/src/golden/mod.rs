@@ -4,6 +4,7 @@ use walrus_common::golden;
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
 
+use super::read::forward;
 use super::replication::messages::{Message, Open};
 use super::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use super::rpc::transactions;
@@ -22,6 +23,12 @@ fn call_replies() {
 fn transaction_calls() {
     golden::check::<transactions::Request>(golden::fixture!("transaction_requests.json"));
     golden::check::<transactions::Response>(golden::fixture!("transaction_responses.json"));
+}
+
+#[test]
+fn forwarded_reads() {
+    golden::check::<forward::Request>(golden::fixture!("read_requests.json"));
+    golden::check_except::<forward::Answer>(golden::fixture!("read_answers.json"), &["Corrupt"]);
 }
 
 #[test]

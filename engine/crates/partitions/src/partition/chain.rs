@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use walrus_common::counts::skip_gaps;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_context::error::BrokerError;
-use walrus_metadata::state::{AppendRules, Loss, Offloaded, PartitionInfo, TransactionBounds};
+use walrus_metadata::state::{AppendRules, Loss, Offloaded, PartitionInfo, SegmentInfo, TransactionBounds};
 use walrus_store::Segment;
 
 use super::producer_state::Opened;
@@ -122,6 +122,27 @@ pub struct LastSegment {
     pub replica: Option<Segment>,
 }
 
+/// The roles that nodes have had in a partition, which tell where clients with old routes can arrive. It covers the
+/// segments that existed when this node started, and all later ones.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct History {
+    /// This node has led a segment.
+    pub was_leader: bool,
+    /// This node has had a replica of a segment.
+    pub was_replica: bool,
+    /// Another node has led a segment.
+    pub had_other_leader: bool,
+}
+
+impl History {
+    /// Adds a segment. `node_id` is this node's.
+    pub fn record(&mut self, segment: &SegmentInfo, node_id: NodeId) {
+        self.was_leader |= segment.leader == node_id;
+        self.was_replica |= segment.replicas.iter().any(|replica| replica.node_id == node_id);
+        self.had_other_leader |= segment.leader != node_id;
+    }
+}
+
 /// A partition's segments and append state. The reconciler keeps them consistent with the metadata.
 pub struct Chain {
     /// Never empty, and all but the last are sealed. A gap between two segments means that records were lost.
@@ -141,6 +162,8 @@ pub struct Chain {
     pub replicas: u32,
     /// When this node began a rollover, until the next segment has a leader.
     pub rollover_since: Option<Instant>,
+    /// That rollover is waiting for the records in flight, and has not given up on them.
+    pub(crate) is_draining: bool,
     /// See [`walrus_metadata::state::PartitionInfo::transactions`].
     pub transactions: Option<TransactionBounds>,
     /// See [`walrus_metadata::state::PartitionInfo::losses`].
@@ -149,6 +172,7 @@ pub struct Chain {
     pub swaps: u64,
     /// The file that compaction is writing, if this node is one of its replicas.
     pub output: Option<SegmentUid>,
+    pub history: History,
 }
 
 impl Chain {

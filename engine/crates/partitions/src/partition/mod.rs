@@ -30,7 +30,7 @@ use walrus_metadata::state::{AppendRules, PartitionInfo, SegmentAt, TopicConfig}
 use walrus_store::{Segment, Summary};
 
 use self::activity::{Activities, Activity};
-pub use self::chain::{AppendState, Chain, Evicted, LastSegment, Offsets, Route, SegmentEntry};
+pub use self::chain::{AppendState, Chain, Evicted, History, LastSegment, Offsets, Route, SegmentEntry};
 pub(crate) use self::claim_use::ClaimUse;
 use self::cursors::Cursors;
 pub use self::pass_start::PassStart;
@@ -90,10 +90,12 @@ impl Partition {
             rules: config.effective_rules(),
             replicas: 0,
             rollover_since: None,
+            is_draining: false,
             transactions: None,
             losses: 0,
             swaps: 0,
             output: None,
+            history: History::default(),
         };
 
         Partition {
@@ -184,6 +186,10 @@ impl Partition {
     /// Waits until `is_wanted` returns true for the route, and returns that route.
     pub async fn wait_for_route(&self, is_wanted: impl Fn(Route) -> bool) -> Route {
         self.wait_for(|chain| Some(chain.route()).filter(|route| is_wanted(*route))).await
+    }
+
+    pub fn history(&self) -> History {
+        self.chain().history
     }
 
     pub fn append_state(&self) -> AppendState {

@@ -14,17 +14,14 @@ use crate::partition::{Partition, Route};
 use crate::rpc::messages::{ReplicaRequest, ReplicaResponse};
 use crate::{Log, in_sync};
 
-/// A consumer changes nodes only for this much of a segment. One that follows the end of the partition never does.
-const WORTHWHILE_BYTES: u64 = if cfg!(feature = "sim") { 0 } else { 4 << 20 };
-
 /// The rest of a sealed segment, from a consumer's position on.
 pub struct SealedRest {
     /// The offset after the segment.
     pub end: Offset,
     /// This node has a complete replica.
     pub is_here: bool,
-    /// It is large enough for a referral.
-    pub is_worthwhile: bool,
+    /// An estimate of its size.
+    pub bytes: u64,
     /// The nodes with a complete replica, in order of preference.
     holders: Vec<NodeId>,
 }
@@ -57,13 +54,8 @@ impl Log {
             let stays = config.effective_rotation() != Rotation::Always || holders.len() >= state.nodes.len();
             holders.sort_cold_by_key(|id| (!(stays && *id == me), *id != segment.leader, *id != me));
 
-            let rest_bytes = u128::from(bytes) * u128::from(end - offset) / u128::from(count);
-            Some(SealedRest {
-                end,
-                is_here: holders.contains(&me),
-                is_worthwhile: rest_bytes >= u128::from(WORTHWHILE_BYTES),
-                holders,
-            })
+            let bytes = (u128::from(bytes) * u128::from(end - offset) / u128::from(count)) as u64;
+            Some(SealedRest { end, is_here: holders.contains(&me), bytes, holders })
         })
     }
 
@@ -71,7 +63,7 @@ impl Log {
     /// The holder is reachable and has the client listener `listener`. No consumer is sent out of its own rack.
     pub fn preferred_holder(&self, rest: &SealedRest, rack: &str, listener: &str) -> Option<NodeId> {
         let me = self.context.config.node_id;
-        if !rest.is_worthwhile || rest.holders.first() == Some(&me) {
+        if rest.holders.first() == Some(&me) {
             return None;
         }
         let unreachable = self.context.metadata.unreachable_nodes();
@@ -85,6 +77,22 @@ impl Log {
             }
         });
         holders.first().copied().filter(|holder| *holder != me)
+    }
+
+    /// Asks a node whether a consumer may be referred to it, which is not so once it has begun to stop.
+    ///
+    /// The leases cannot tell: a node that has stopped counts as reachable until its lease has expired, and some
+    /// consumers that fail to reach their preferred replica stall for minutes.
+    pub async fn takes_consumers(self: &Arc<Self>, node_id: NodeId) -> bool {
+        if self.liveness.failed_recently(node_id) {
+            return false;
+        }
+        let Some(ReplicaResponse::Report(report)) = in_sync::ask(self, node_id, ReplicaRequest::BriefReport).await
+        else {
+            self.liveness.record(node_id, false);
+            return false;
+        };
+        !report.is_stopping
     }
 
     /// Asks the partition's leader for the end of its records. Returns `None` if no other node answers as the leader, or

@@ -8,13 +8,14 @@
 //! ```
 //!
 //! A read never waits for new records and never goes to the leader. Its caller does that: see [`wait_readable`],
-//! [`PartitionVersion`] and [`ReadError::NotHere`].
+//! [`PartitionVersion`], [`ReadError::NotHere`] and [`forward`].
 
 pub mod ask_leaders;
 pub mod bucket;
 pub(crate) mod budget;
 mod committed;
 pub(crate) mod for_peers;
+pub mod forward;
 pub mod holders;
 pub mod last_stable;
 mod local;
@@ -32,12 +33,15 @@ use std::sync::Arc;
 
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
+use walrus_config::Config;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{PartitionInfo, Phase, SegmentAt};
 
 use self::last_stable::last_stable_offset;
 use self::local::SourceError;
-pub use self::request::{Isolation, ReadError, ReadRequest, ReadResult, Reader, Records};
+pub use self::request::{
+    ConsumerOffsets, ConsumerRead, Isolation, ReadError, ReadRequest, ReadResult, Reader, Records,
+};
 pub use self::version::{LeadershipVersion, PartitionVersion};
 pub use self::wait::wait_readable;
 use super::Log;
@@ -85,15 +89,46 @@ impl Log {
         if denial.is_some_and(|answer| !self.may_serve(partition, request.reader, answer)) {
             return Err(SourceError::not_leader().into());
         }
-        result.map_err(|error| self.failed_read(partition, request, error.into()))
+
+        let read = result.map_err(|error| self.failed_read(partition, request, error.into()))?;
+        if request.reader == Reader::Internal { Ok(read) } else { self.require_sendable(partition, request, read) }
     }
 
-    /// Records a failure unless it is the reader's fault, or another node can serve the read. Returns `error`.
+    /// Fails if this node has too little memory to send the records to a client.
+    pub(crate) fn require_sendable(
+        &self,
+        partition: &Partition,
+        request: ReadRequest,
+        read: ReadResult,
+    ) -> Result<ReadResult, ReadError> {
+        let bytes = read.records.bytes();
+        if bytes <= self.context.config.reply_bytes_max() {
+            return Ok(read);
+        }
+        Err(self.failed_read(partition, request, ReadError::TooLarge { bytes }))
+    }
+
+    /// Records a failure unless it is the reader's fault, or another node can serve the read. Returns the reader's error.
     #[cold]
     pub fn failed_read(&self, partition: &Partition, request: ReadRequest, error: ReadError) -> ReadError {
+        let config = &self.context.config;
+        let error = match error {
+            ReadError::TooLarge { bytes } if bytes > config.reply_bytes_max() => {
+                let (needed, limit) = (Config::memory_for_replies(bytes), config.budgets.limit);
+                let text =
+                    format!("sending a batch of {bytes} bytes needs {needed} of memory, but the node has {limit}");
+                ReadError::Rejected(BrokerError::new(ErrorKind::MessageTooLarge, text))
+            }
+            error => error,
+        };
+
         let failure = match &error {
             ReadError::Rejected(error) => match error.kind {
-                ErrorKind::Corrupt | ErrorKind::Internal | ErrorKind::Timeout | ErrorKind::NotReady => Some(error),
+                ErrorKind::Corrupt
+                | ErrorKind::Internal
+                | ErrorKind::MessageTooLarge
+                | ErrorKind::Timeout
+                | ErrorKind::NotReady => Some(error),
                 _ => None,
             },
             ReadError::NotHere(error) => matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Internal)
@@ -153,6 +188,15 @@ impl Log {
         };
         self.context.lease.is_valid()
             && self.context.metadata.view(|state| state.partition_by_id(partition.id).is_some_and(is_ours))
+    }
+
+    /// Returns what a fetch would report of the partition, or `None` if this node is not the leader.
+    fn consumer_offsets(&self, partition: &Partition) -> Option<ConsumerOffsets> {
+        // The last stable offset is read between two checks of the leadership. If it came first, it could stem from a
+        // time at which this node did not lead yet.
+        self.leader_offsets(partition)?;
+        let last_stable_offset = try_last_stable_offset(partition);
+        Some(ConsumerOffsets::new(self.leader_offsets(partition)?, last_stable_offset))
     }
 
     /// Returns the position of a consumer that has read all that it may, or `None` if this node is not the leader.

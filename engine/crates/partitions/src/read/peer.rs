@@ -98,8 +98,17 @@ pub(super) async fn read_sealed(
     for timeout in [FIRST_READ_TIMEOUT * factor as u32, Duration::MAX] {
         for node_id in std::mem::take(&mut to_ask) {
             let nothing = Bytes::new();
-            let asked = call(log, node_id, fetch.clone(), &nothing);
-            match tokio::time::timeout(timeout, asked).await {
+            let asked = tokio::time::timeout(timeout, call(log, node_id, fetch.clone(), &nothing));
+            // A Kafka consumer's other partitions wait for this read, so it spends no time on an unreachable node.
+            // Other readers give it one short attempt, because it may only have lost touch with the Raft leader.
+            let outcome = if request.reader.is_kafka_consumer() || timeout == Duration::MAX {
+                log.unless_unreachable(node_id, asked).await
+            } else {
+                Some(asked.await)
+            };
+            let Some(outcome) = outcome else { continue };
+
+            match outcome {
                 Ok(Ok((ReplicaResponse::Records { next_offset, count }, records))) if count > 0 => {
                     if request.reader != Reader::Internal {
                         log.fetched_bytes.add(Hop::Replica, log.distance_to_node(node_id), records.len());
@@ -166,7 +175,10 @@ pub fn summary_anywhere<'a>(
                 let nothing = Bytes::new();
                 let timeout = if may_wait { Duration::MAX } else { FIRST_READ_TIMEOUT };
                 let asked = call(log, node_id, ReplicaRequest::Summary { uid, index }, &nothing);
-                match tokio::time::timeout(timeout, asked).await {
+                let Some(outcome) = log.unless_unreachable(node_id, tokio::time::timeout(timeout, asked)).await else {
+                    continue;
+                };
+                match outcome {
                     Ok(Ok((ReplicaResponse::Summary, encoded))) => {
                         has_source = true;
                         best = Summary::decode(&encoded)

@@ -27,7 +27,8 @@ impl Log {
         }
     }
 
-    pub(super) fn distance_to_node(&self, node_id: NodeId) -> Distance {
+    /// Compares a node's rack with this node's. Must not be called inside a view.
+    pub fn distance_to_node(&self, node_id: NodeId) -> Distance {
         self.context.metadata.view(|state| self.distance_to(rack_of(state, node_id).unwrap_or_default()))
     }
 

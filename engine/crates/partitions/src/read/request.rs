@@ -1,6 +1,7 @@
 //! The request, the result and the errors of [`crate::Log::read`].
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
@@ -46,7 +47,8 @@ impl ReadRequest {
 }
 
 /// Which records a consumer reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Isolation {
     /// All records up to the high watermark.
     ReadUncommitted,
@@ -65,9 +67,11 @@ pub enum Reader {
     Forwarded,
     /// A Kafka consumer, whose response includes the high watermark and the last stable offset.
     KafkaConsumer,
-    /// A Kafka consumer in this node's rack. It accepts a follower's offsets, which may trail the leader's.
+    /// A Kafka consumer that accepts a follower's offsets, which may trail the leader's. It is in this node's rack, or
+    /// is not known to cope with being sent to the leader.
     NearbyConsumer,
-    /// A Kafka consumer at a [holder](super::holders) of a sealed segment. The caller adds the leader's high watermark.
+    /// A Kafka consumer at any node, for records that this node knows to be committed. The caller adds the leader's
+    /// high watermark: see [`super::holders`] and [`super::forward`].
     ReferredConsumer,
 }
 
@@ -86,6 +90,49 @@ pub struct ReadResult {
     pub last_stable_offset: Option<Offset>,
     /// The aborted transactions that have batches in `records`, for a `read_committed` consumer.
     pub aborted: Vec<Aborted>,
+}
+
+/// The offsets that a Kafka consumer is given with a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConsumerOffsets {
+    pub log_start_offset: Offset,
+    /// The position of a consumer that has read every committed record. See [`Offsets::end_of_records`].
+    pub high_watermark: Offset,
+    /// `None` until the transaction indexes are loaded.
+    pub last_stable_offset: Option<Offset>,
+}
+
+impl ConsumerOffsets {
+    pub(super) fn new(offsets: Offsets, last_stable_offset: Option<Offset>) -> Self {
+        // Start from the high watermark, not from the readable end of this node, which can trail it. A response with
+        // records from a follower's replica may already have passed the readable end.
+        let high_watermark = offsets.end_of_records(offsets.high_watermark);
+        ConsumerOffsets { log_start_offset: offsets.log_start_offset, high_watermark, last_stable_offset }
+    }
+
+    /// Returns the offset up to which a consumer may read, if it is known.
+    pub fn end(self, isolation: Isolation) -> Option<Offset> {
+        match isolation {
+            Isolation::ReadUncommitted => Some(self.high_watermark),
+            Isolation::ReadCommitted => self.last_stable_offset.map(|stable| stable.min(self.high_watermark)),
+        }
+    }
+}
+
+/// The result of a Kafka consumer's read, on this node or on the leader.
+#[derive(Debug)]
+pub struct ConsumerRead {
+    pub records: Records,
+    pub offsets: ConsumerOffsets,
+    /// See [`ReadResult::aborted`].
+    pub aborted: Vec<Aborted>,
+}
+
+impl From<ReadResult> for ConsumerRead {
+    fn from(ReadResult { records, offsets, last_stable_offset, aborted }: ReadResult) -> Self {
+        ConsumerRead { records, offsets: ConsumerOffsets::new(offsets, last_stable_offset), aborted }
+    }
 }
 
 /// Consecutive records in the requested format.

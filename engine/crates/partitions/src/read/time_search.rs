@@ -46,7 +46,7 @@ pub async fn first_since(
 }
 
 /// Returns the first record with the partition's maximum timestamp. Call it on the leader.
-pub async fn max_timestamp(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Option<Found>, BrokerError> {
+pub(super) async fn max_timestamp(log: &Arc<Log>, partition: &Arc<Partition>) -> Result<Option<Found>, BrokerError> {
     search_here(log, partition, 0..=i64::MAX).await
 }
 

@@ -6,11 +6,12 @@ use walrus_common::platform::exec;
 
 use super::leader::Next;
 use super::queue::Item;
-use super::send_buffer::ROUND_BYTES;
 use super::sender::Sender;
 
 /// Number of bytes read from the segment file per catch-up step.
 const CATCH_UP_BYTES: usize = 512 << 10;
+/// A catch-up waits while this much is queued for its own segment, or has been read for all segments together.
+const QUEUED_BYTES_MAX: usize = 2 * CATCH_UP_BYTES;
 
 impl Sender {
     /// Runs one catch-up step for each lagging segment, until the queue is full.
@@ -18,7 +19,7 @@ impl Sender {
         self.queue.rewind_lapsed(&self.led);
         let turns = self.queue.waiting.lock().lagging.len();
         for _ in 0..turns {
-            if self.queue.buffered_bytes() >= ROUND_BYTES {
+            if self.queue.waiting.lock().stored_bytes >= QUEUED_BYTES_MAX {
                 // The sender calls this again after it has sent the queued batches.
                 return;
             }
@@ -31,6 +32,12 @@ impl Sender {
         let Some(uid) = self.queue.waiting.lock().lagging.pop_front() else { return };
         let Some((segment, leading)) = self.led.get(uid) else { return };
         let Next::From(from) = leading.next_for(self.queue.node_id()) else { return };
+        if self.queue.bytes_of(uid) >= Some(QUEUED_BYTES_MAX) {
+            // These batches would wait behind the segment's earlier ones, and meanwhile keep others from catching up.
+            self.queue.waiting.lock().lagging.push_back(uid);
+            return;
+        }
+
         let reader = segment.clone();
         let read = exec::spawn_blocking(move || reader.read_batches(from, CATCH_UP_BYTES)).await;
         let raw = match read {
@@ -42,6 +49,7 @@ impl Sender {
                     segment = %uid, node = %self.queue.node_id(), %error,
                     "failed to read batches for a lagging follower"
                 );
+                leading.pause_follower(self.queue.node_id());
                 self.queue.waiting.lock().to_ask.insert(uid);
                 return;
             }

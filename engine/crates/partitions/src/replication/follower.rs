@@ -7,19 +7,23 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::time::Instant;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
 use walrus_common::platform::exec;
 use walrus_common::types::{Epoch, SegmentUid};
 use walrus_metadata::state::{SegmentAt, SegmentInfo, State};
-use walrus_peer::frame::FRAME_TIMEOUT;
+use walrus_peer::frame::FrameTimer;
+use walrus_peer::load::LoadMeter;
 use walrus_raft::Metadata;
 use walrus_security::Stream;
-use walrus_store::{BatchError, Fsync, Role, Segment, SegmentSpec, StoreError};
+use walrus_store::{BatchError, Fsync, Segment, SegmentSpec, Store, StoreError};
 
+use super::heartbeat::{self, Heartbeat};
 use super::local_replicas::{LocalReplica, LocalReplicas, Outbox};
 use super::messages::{Message, Open, next_message};
 use super::receive_buffer::{READ_BYTES, ReceiveBuffer};
@@ -35,6 +39,8 @@ struct ReplicaSession<'a> {
     metadata: &'a Metadata,
     following: HashMap<SegmentUid, Following>,
     outbox: Arc<Outbox>,
+    /// Shared with the loop that sends heartbeats while the session waits for the disk.
+    heartbeat: &'a Mutex<Heartbeat>,
     /// The stream's sequence number. See [`serve`].
     stream: u64,
     /// Segments that received batches in the current socket read.
@@ -82,13 +88,16 @@ pub(crate) async fn serve(
     metadata: &Metadata,
     mut stream: Stream,
     number: u64,
+    mut meter: LoadMeter,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    let heartbeat = Mutex::new(Heartbeat::new());
     let mut incoming = ReplicaSession {
         replicas,
         metadata,
         following: HashMap::new(),
         outbox: Arc::default(),
+        heartbeat: &heartbeat,
         stream: number,
         touched: Vec::new(),
         throttled: None,
@@ -100,9 +109,7 @@ pub(crate) async fn serve(
 
     let mut input = ReceiveBuffer::new();
     let mut bytes_since_yield = 0;
-    // The time of the first read that ended within the current frame. A frame that is still incomplete after
-    // `FRAME_TIMEOUT` ends the stream.
-    let mut unfinished_since = None;
+    let mut frame_timer = FrameTimer::default();
     loop {
         if bytes_since_yield >= READ_BYTES {
             // A busy stream's socket is never empty, so the task would not yield by itself.
@@ -110,9 +117,11 @@ pub(crate) async fn serve(
             tokio::task::yield_now().await;
         }
 
-        if incoming.throttled.as_ref().is_some_and(|segment| !segment.is_throttled(Role::Follower)) {
+        if incoming.throttled.as_ref().is_some_and(|segment| !segment.is_throttled()) {
             incoming.throttled = None;
         }
+        let heartbeat_due = heartbeat.lock().due();
+        let needs_heartbeat = heartbeat.lock().is_needed() || incoming.throttled.is_some();
         tokio::select! {
             ready = stream.readable(), if incoming.throttled.is_none() => {
                 ready?;
@@ -120,12 +129,16 @@ pub(crate) async fn serve(
                     Ok(0) => return Ok(()),
                     Ok(bytes) => {
                         bytes_since_yield += bytes;
+                        meter.add(&stream, bytes as u64);
                         let buffered = input.bytes().len();
-                        incoming.handle_all(input.bytes()).await?;
+                        let handled = incoming.handle_all(input.bytes());
+                        with_heartbeats(handled, &mut stream, &heartbeat, &replicas.store).await?;
                         if input.bytes().len() < buffered {
-                            unfinished_since = None;
-                        } else if unfinished_since.get_or_insert_with(Instant::now).elapsed() > FRAME_TIMEOUT {
+                            frame_timer = FrameTimer::default();
+                        } else if Instant::now() > frame_timer.deadline(buffered) {
                             return Err(io::ErrorKind::TimedOut.into());
+                        } else {
+                            heartbeat.lock().record_partial_frame();
                         }
                     }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -134,13 +147,42 @@ pub(crate) async fn serve(
             }
             () = replicas.store.wait_for_writeback(), if incoming.throttled.is_some() => {}
             () = outbox.wake.notified() => {}
-            () = tokio::time::sleep(IDLE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
+            () = sleep_until(heartbeat_due), if needs_heartbeat => {
+                let message = heartbeat.lock().check(&replicas.store, incoming.throttled.is_some());
+                message.inspect(|message| message.encode(&mut incoming.out));
+            }
+            () = sleep(IDLE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
         }
 
         incoming.acknowledge();
         if !incoming.out.is_empty() {
             stream.send(&incoming.out).await?;
             incoming.out.clear();
+        }
+    }
+}
+
+/// Awaits `work`, which may wait for the disk, and sends heartbeats meanwhile.
+async fn with_heartbeats(
+    work: impl Future<Output = io::Result<()>>,
+    stream: &mut Stream,
+    heartbeat: &Mutex<Heartbeat>,
+    store: &Store,
+) -> io::Result<()> {
+    let mut work = pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut work => return done,
+            // The block creates its timer only if the work has to wait.
+            () = async { sleep(heartbeat::INTERVAL).await } => {}
+        }
+
+        let message = heartbeat.lock().check(store, true);
+        if let Some(message) = message {
+            let mut bytes = Vec::new();
+            message.encode(&mut bytes);
+            stream.send(&bytes).await?;
         }
     }
 }
@@ -175,7 +217,8 @@ impl ReplicaSession<'_> {
                 following.touched = false;
                 let segment = &following.replica.segment;
                 segment.start_writing();
-                if segment.is_throttled(Role::Follower) {
+                self.heartbeat.lock().record_use(following.at, segment);
+                if segment.is_throttled() {
                     self.throttled = Some(segment.clone());
                 }
             }
@@ -213,7 +256,7 @@ impl ReplicaSession<'_> {
         if open.from != Some(next) {
             self.send_position(at, &replica.segment);
         }
-        if self.replicas.store.health().write_error().is_some() {
+        if self.replicas.store.health().write_error_of(at.uid.partition_id).is_some() {
             // This disk cannot accept more batches, so ask the leader to retry later. The position was reported first,
             // so that the records that this replica already holds still count towards the quorum.
             return Message::Later { at }.encode(&mut self.out);
@@ -223,6 +266,7 @@ impl ReplicaSession<'_> {
             self.following.retain(|_, following| following.replica.segment.sealed_count().is_none());
             self.forget_at = (2 * self.following.len()).max(FORGET_AT_MIN);
         }
+        self.heartbeat.lock().record_use(at, &replica.segment);
         let registration = Registration::Missing { fresh };
         self.following.insert(at.uid, Following { replica, at, position_sent: false, touched: false, registration });
     }
@@ -264,23 +308,12 @@ impl ReplicaSession<'_> {
                     return Ok(());
                 }
                 Err(error @ BatchError::Bad(_)) => return Err(io::Error::other(error)),
-                // Ask the leader to retry only if the whole disk is blocked, because that can end. If only this replica
-                // has failed, for example in an fsync, it stays failed even when space returns, and the last arm
-                // rejects it.
-                Err(BatchError::Store(error))
-                    if error.is_shortage() && self.replicas.store.health().write_error().is_some() =>
-                {
-                    self.following.remove(&at.uid);
-                    Message::Later { at }.encode(&mut self.out);
+                Err(BatchError::Store(error)) => {
+                    self.stop_following(at, &error);
                     return Ok(());
                 }
                 // The topic was deleted, or a recovery has ended the segment, while these batches were on their way.
                 Err(BatchError::Sealed { .. }) => {
-                    self.drop_segment(at, Epoch::NONE);
-                    return Ok(());
-                }
-                Err(error) => {
-                    tracing::warn!(segment = %at.uid, %error, "failed to append replicated batches");
                     self.drop_segment(at, Epoch::NONE);
                     return Ok(());
                 }
@@ -345,6 +378,19 @@ impl ReplicaSession<'_> {
         Message::Stored { at, stored: segment.local_end() }.encode(&mut self.out);
     }
 
+    /// Tells the leader that the replica cannot store batches.
+    fn stop_following(&mut self, at: SegmentAt, error: &StoreError) {
+        // Ask the leader to retry only if the whole disk is blocked, because that can end. If only this replica has
+        // failed, for example in an fsync, it stays failed even when space returns.
+        if error.is_shortage() && self.replicas.store.health().write_error_of(at.uid.partition_id).is_some() {
+            self.following.remove(&at.uid);
+            Message::Later { at }.encode(&mut self.out);
+        } else {
+            tracing::warn!(segment = %at.uid, %error, "failed to append replicated batches");
+            self.drop_segment(at, Epoch::NONE);
+        }
+    }
+
     fn drop_segment(&mut self, at: SegmentAt, fence_epoch: Epoch) {
         self.following.remove(&at.uid);
         self.reject(at, fence_epoch);
@@ -357,6 +403,13 @@ impl ReplicaSession<'_> {
     fn acknowledge(&mut self) {
         for (at, stored) in self.outbox.take() {
             Message::Stored { at, stored }.encode(&mut self.out);
+
+            // Report a failed write now. The leader may send no further batch until this one is committed, and would
+            // take this follower's work on other segments for progress.
+            let following = self.following.get(&at.uid).filter(|following| following.at == at);
+            if let Some(error) = following.and_then(|following| following.replica.segment.failure()) {
+                self.stop_following(at, &error);
+            }
         }
         for at in self.outbox.take_consumed() {
             Message::HasConsumers { at }.encode(&mut self.out);

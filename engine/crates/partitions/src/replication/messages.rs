@@ -8,7 +8,7 @@
 //! Append       │ partition id │ number │ epoch │ committed │ whole batches, verbatim ...
 //! Commit       │ partition id │ number │ epoch │ committed │
 //! ClearSuspect │ partition id │ number │ epoch │ length │ token │
-//! Stored       │ partition id │ number │ epoch │ stored │           cumulative acknowledgement
+//! Stored       │ partition id │ number │ epoch │ stored │           cumulative acknowledgement; 0: a heartbeat
 //! Position     │ partition id │ number │ epoch │ next │ token │     resume at `next`; token ≠ 0: suspect
 //! Rejected     │ partition id │ number │ epoch │ fence epoch │
 //! Later        │ partition id │ number │ epoch │ 0 │                transient failure: send Open again
@@ -134,6 +134,22 @@ const HAS_CONSUMERS: u8 = 11;
 const APPEND_DEFERRED: u8 = 12;
 
 impl Message {
+    /// Returns the segment that the message concerns, if any.
+    pub(super) fn segment(&self) -> Option<SegmentUid> {
+        match self {
+            Message::Open(open) => Some(open.spec.uid),
+            Message::Append { at, .. }
+            | Message::Commit { at, .. }
+            | Message::ClearSuspect { at, .. }
+            | Message::Stored { at, .. }
+            | Message::Position { at, .. }
+            | Message::Rejected { at, .. }
+            | Message::Later { at }
+            | Message::HasConsumers { at } => Some(at.uid),
+            Message::Ping => None,
+        }
+    }
+
     /// Writes the message as one frame.
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {

@@ -19,11 +19,14 @@
 //! 5. A frame is sent completely or not at all, or else its connection is closed.
 
 mod catch_up;
+mod fair_queue;
 pub(crate) mod follower;
+mod heartbeat;
 pub mod leader;
 pub(crate) mod liveness;
 pub mod local_replicas;
 pub mod messages;
+pub(crate) mod progress;
 pub mod queue;
 pub mod quorum;
 mod receive_buffer;

@@ -15,8 +15,8 @@ use walrus_store::{Batch, Fsync, LentBatch, Submitted};
 use super::messages::{APPEND_HEAD_BYTES, append_head};
 use super::queue::{Item, Waiting};
 
-/// Approximate number of bytes taken from the queue at a time.
-pub(super) const ROUND_BYTES: usize = 1 << 20;
+/// Approximate number of bytes taken from the queue at a time. Nothing can pass what has left the queue.
+const ROUND_BYTES: usize = 256 << 10;
 /// Target number of slices per system call.
 const SLICES_MAX: usize = 64;
 /// Size of the part of a lent batch's frame that is sent from memory.
@@ -87,16 +87,24 @@ impl Outgoing {
         Outgoing { stream, pieces: VecDeque::new(), sent: 0, bytes: 0, file: None }
     }
 
+    pub(super) fn stream(&self) -> &Arc<Stream> {
+        &self.stream
+    }
+
     /// Returns true if no data is left to send, here or in the TLS session.
     pub(super) fn is_empty(&self) -> bool {
         self.pieces.is_empty() && !self.stream.has_unsent()
+    }
+
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Moves items from the queue into this buffer, up to about [`ROUND_BYTES`].
     pub(super) fn collect(&mut self, waiting: &mut Waiting) {
         while self.bytes < ROUND_BYTES {
             match waiting.pop() {
-                Some(Item::Message(bytes)) => self.push(Piece::Bytes(bytes.into())),
+                Some(Item::Message(_, bytes)) => self.push(Piece::Bytes(bytes.into())),
                 Some(Item::Batch { segment, at, batch: Submitted::Lent(batch) }) => {
                     assert!(!self.stream.is_tls(), "a lent batch would bypass the encryption");
                     self.push(Piece::Lent(Arc::new(LentFrame::new(at, segment.committed(), batch))));

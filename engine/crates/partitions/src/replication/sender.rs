@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::time::Instant;
+use walrus_common::platform::net::limit_unsent;
 use walrus_common::types::Epoch;
 use walrus_context::shutdown::Shutdown;
+use walrus_peer::load::LoadMeter;
 use walrus_peer::service::Purpose;
 use walrus_peer::{DataConnection, Peers};
 use walrus_raft::Metadata;
@@ -68,7 +70,7 @@ impl Sender {
                     Ok(connection) => {
                         let error = self.serve(connection).await.err();
                         tracing::debug!(node = %node_id, ?error, "the replication stream ended");
-                        self.peers.suspect(node_id);
+                        self.peers.record_lost_connection(node_id);
                         RECONNECT_MIN
                     }
                     Err(error) => {
@@ -93,6 +95,7 @@ impl Sender {
     async fn serve(&self, connection: DataConnection) -> io::Result<()> {
         let DataConnection { node_id, generation, mut stream, .. } = connection;
         stream.set_nodelay(true)?;
+        limit_unsent(stream.socket());
         stream.send(&[Purpose::Replicate as u8]).await?;
 
         let stream = Arc::new(stream);
@@ -107,6 +110,8 @@ impl Sender {
         let mut commits_due = None;
         let mut asking_due = None;
         let mut checked_at = Instant::now();
+        let mut meter = LoadMeter::new(self.peers.clone(), node_id);
+        let mut metered_bytes = self.queue.sent_bytes();
         loop {
             if checked_at.elapsed() >= GENERATION_CHECK_INTERVAL {
                 checked_at = Instant::now();
@@ -134,6 +139,8 @@ impl Sender {
 
             self.catch_up_lagging().await;
             let sent_all = self.queue.send()?;
+            let sent_bytes = self.queue.sent_bytes();
+            meter.add(&stream, sent_bytes - std::mem::replace(&mut metered_bytes, sent_bytes));
 
             if self.read(&stream, &mut input)? {
                 heard_at = Instant::now();
@@ -170,7 +177,8 @@ impl Sender {
         }
     }
 
-    /// Sends the high watermarks that no batch has carried.
+    /// Sends the high watermarks that no batch has carried. One may pass the `Open` of its segment, and be ignored. It
+    /// then also passes the segment's batches, which carry the high watermark as of when they leave the queue.
     fn send_commits(&self) {
         let commits = std::mem::take(&mut self.queue.waiting.lock().commits);
         let mut bytes = Vec::new();
@@ -182,7 +190,7 @@ impl Sender {
             }
         }
         if !bytes.is_empty() {
-            self.queue.push(Item::Message(bytes));
+            self.queue.push(Item::Message(None, bytes));
         }
     }
 
@@ -198,8 +206,14 @@ impl Sender {
                 Err(error) => return Err(error),
             };
             any = true;
+
+            let mut has_progressed = false;
             while let Some(message) = next_message(input).map_err(io::Error::other)? {
+                has_progressed |= matches!(message, Message::Stored { .. });
                 self.handle(&message);
+            }
+            if has_progressed {
+                self.queue.record_progress(Instant::now());
             }
             if all {
                 return Ok(true);

@@ -107,9 +107,9 @@ impl Fixture {
         assert!(self.segment.finished().await);
     }
 
-    /// Sends everything and a ping. Returns the batches that arrive before the ping.
+    /// Sends everything and a message. Returns the batches that arrive before the message.
     async fn deliver(&mut self) -> io::Result<Vec<Bytes>> {
-        assert!(self.queue.push_message(&Message::Ping));
+        assert!(self.queue.push_message(&Message::Commit { at: AT, committed: 0 }));
         let send = async {
             while !self.queue.send()? || self.queue.due().is_some() {
                 self.stream.writable().await?;
@@ -158,7 +158,7 @@ async fn lent_and_buffered_batches_arrive_in_order() {
     for bytes in [LARGE_BYTES, HUGE_BYTES] {
         let lent = fixture.lend(bytes);
         let expected = [&small, &lent, &small].map(|batch| fixture.push(batch));
-        assert_eq!(fixture.queue.buffered_bytes(), 2 * small.total_bytes());
+        assert_eq!(fixture.queue.waiting.lock().buffered_bytes, 2 * small.total_bytes());
         assert!(fixture.deliver().await.unwrap() == expected);
     }
     assert!(fixture.lapsed().is_empty());
@@ -180,6 +180,19 @@ async fn lent_batches_have_a_limit_of_their_own_which_follows_the_rate() {
         fill(&fixture)
     });
     assert_eq!(counts.max(), Some(127));
+}
+
+#[tokio::test]
+async fn a_batch_counts_as_unsent_until_the_socket_has_taken_all_of_it() {
+    let mut fixture = Fixture::new().await;
+    let huge = fixture.lend(HUGE_BYTES);
+    fixture.push(&huge);
+    assert!(fixture.queue.has_unsent(AT.uid));
+    assert!(!fixture.queue.send().unwrap() && fixture.queue.has_unsent(AT.uid));
+
+    fixture.deliver().await.unwrap();
+    assert!(!fixture.queue.has_unsent(AT.uid));
+    assert!(fixture.queue.sent_bytes() > HUGE_BYTES as u64);
 }
 
 #[tokio::test]

@@ -41,6 +41,9 @@ pub enum ReplicaRequest {
     /// Like `Read`, but subject to the node's [replication throttle](crate::throttle). Only repair and balancing send
     /// it, so that a throttle never delays a recovery.
     ThrottledRead { spec: Spec, from: u64, max_bytes: usize },
+    /// Like `ThrottledRead`, from the end of the last batches that this connection has returned since its last
+    /// `ThrottledRead`, or else from where that one began. See [`super::read_ahead`].
+    ReadOn { spec: Spec, max_bytes: usize },
     /// Stores the attached batches. `spec` carries the recovery's epoch.
     WriteBatches { spec: Spec },
     /// Reads records of a sealed segment for a node that has no intact replica.
@@ -95,6 +98,8 @@ pub enum ReplicaRequest {
     Lag,
     /// Asks about those of these partitions that the node leads.
     Led { partitions: Vec<PartitionId> },
+    /// Succeeds if the node can send this many bytes to another one within the time. From feature level 7 on.
+    TestLink { to: NodeId, bytes: u64, within_ms: u64 },
 }
 
 /// The fields of a [`crate::read::ReadRequest`] that a replica needs.
@@ -119,6 +124,9 @@ pub struct ReplicaReport {
     pub lagging: BTreeSet<PartitionId>,
     /// The partitions that the node leads.
     pub led: Vec<LedPartition>,
+    /// Other links have recently been much faster than the node's. Always false below feature level 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_slow_links: bool,
 }
 
 /// The part of a [`ReplicaReport`] that determines the ISR. It lists nothing while all replicas are in sync.
@@ -132,6 +140,9 @@ pub struct ReplicaLagReport {
     pub disconnected: BTreeSet<NodeId>,
     /// Other followers, each with a segment in which it lags.
     pub followers: BTreeSet<(NodeId, SegmentUid)>,
+    /// The node is shutting down. Always false below feature level 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_stopping: bool,
 }
 
 impl From<&ReplicaReport> for ReplicaLagReport {
@@ -139,6 +150,7 @@ impl From<&ReplicaReport> for ReplicaLagReport {
         ReplicaLagReport {
             incarnation_id: report.incarnation_id,
             lagging: report.lagging.clone(),
+            is_stopping: report.is_stopping,
             disconnected: BTreeSet::new(),
             followers: report.led.iter().flat_map(|led| led.lagging.iter().map(|id| (*id, led.uid))).collect_ordered(),
         }

@@ -2,13 +2,16 @@
 //! [`walrus_peer::service`].
 
 mod compaction;
+pub(crate) mod link_test;
 pub mod messages;
+pub mod read_ahead;
 pub(crate) mod report;
 pub mod transactions;
 
 use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,9 +34,9 @@ use super::replication::messages::Spec;
 use super::replication::quorum::FenceResult;
 use crate::Log;
 
-/// Timeout for a response.
+/// How long a request waits without any bytes moving.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a remote read or a handover, which may involve a slow disk.
+/// The same for a remote read or a handover, which may involve a slow disk.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for catching up with the metadata. After it, a request is served from the local state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,13 +94,29 @@ pub fn declared_dead(log: &Log) -> Vec<NodeId> {
 /// Serves the requests of one connection.
 pub fn serve(log: &Arc<Log>, stream: Stream) -> BoxFuture<'_, io::Result<()>> {
     Box::pin(async move {
+        // The index at which `ReadOn` continues.
+        let position = &AtomicU64::new(0);
         let respond = |call, batches| async move {
             if matches!(call, ReplicaRequest::Ping | ReplicaRequest::Lag) && log.context.lease.is_isolated() {
                 // An isolated node rejects clients, so it does not reply to these two requests. The caller then leaves it
                 // out of the brokers that it lists to clients.
                 return None;
             }
-            Some(answer(log, call, &batches).await)
+
+            let call = match call {
+                ReplicaRequest::ReadOn { spec, max_bytes } => {
+                    ReplicaRequest::ThrottledRead { spec, from: position.load(Ordering::Relaxed), max_bytes }
+                }
+                call => call,
+            };
+            if let ReplicaRequest::ThrottledRead { from, .. } = call {
+                position.store(from, Ordering::Relaxed);
+            }
+            let (response, attachment) = answer(log, call, &batches).await;
+            if let ReplicaResponse::Batches { end_index, .. } = response {
+                position.store(end_index, Ordering::Relaxed);
+            }
+            Some((response, attachment))
         };
         service::serve(stream, respond).await
     })
@@ -136,10 +155,15 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             let partitions = partitions.into_iter().filter_map(|id| log.partitions.by_id(id));
             return (ReplicaResponse::Led(report::led(log, partitions)), Bytes::new());
         }
+        ReplicaRequest::TestLink { to, bytes, within_ms } => {
+            let sent = link_test::send(log, to, bytes, within_ms).await;
+            return sent.map_or_else(|error| failed(error.to_string()), |()| (ReplicaResponse::Pong, Bytes::new()));
+        }
         ReplicaRequest::HandOver { handovers } => {
             let is_done = log.balance.request(handovers).await;
             return if is_done { (ReplicaResponse::Pong, Bytes::new()) } else { failed("cannot roll over now") };
         }
+        ReplicaRequest::ReadOn { .. } => return failed("only a connection has a position to read on from"),
         ReplicaRequest::ThrottledRead { .. }
             if !log.send_throttle.admits(log.throttle_rates().send_bytes_per_second) =>
         {
@@ -159,6 +183,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     let answered = exec::spawn_blocking(move || match call {
         ReplicaRequest::Follow { .. }
         | ReplicaRequest::Records { .. }
+        | ReplicaRequest::ReadOn { .. }
         | ReplicaRequest::Summary { .. }
         | ReplicaRequest::Sync { .. }
         | ReplicaRequest::FsyncOpen { .. }
@@ -168,6 +193,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::HandOver { .. }
         | ReplicaRequest::Lag
         | ReplicaRequest::Led { .. }
+        | ReplicaRequest::TestLink { .. }
         | ReplicaRequest::Quorum => Ok((ReplicaResponse::Pong, Bytes::new())),
         // The caller is looking for a node that can store a new replica. The Raft leader places none on a node without
         // a lease, so such a node must not report success.
@@ -395,7 +421,7 @@ fn read(log: &Log, spec: Spec, from: u64, max_bytes: usize) -> Result<(ReplicaRe
 fn write_batches(log: &Log, spec: Spec, batches: &Bytes) -> Result<ReplicaResponse, BatchError> {
     let spec = SegmentSpec::from(spec);
     let mut segment = log.replicas.open_in_chain(spec)?.segment;
-    if segment.failure().is_some() && log.store.health().write_error().is_none() {
+    if segment.failure().is_some() && log.store.health().write_error_of(spec.uid.partition_id).is_none() {
         // The handle has failed. Once the fence is persisted and no write is in flight, a new handle may work.
         log.store.fence(&[(segment, spec.epoch)])?.pop().transpose()?;
         log.replicas.close_failed(spec.uid);

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use walrus_common::collections::SortCold;
+use walrus_common::level::Level;
 use walrus_metadata::balance::pressure::HotSegment;
 use walrus_metadata::state::{SegmentAt, segment_spec};
 use walrus_store::Segment;
@@ -22,21 +23,23 @@ pub(crate) fn replica_lag(log: &Log) -> ReplicaLagReport {
     let (disconnected, followers) = log.led.lagging();
     let lagging =
         log.context.metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me));
-    ReplicaLagReport { incarnation_id: log.context.metadata.incarnation_id(), lagging, disconnected, followers }
+    let is_stopping = log.context.shutdown.is_leaving() && log.context.metadata.level() >= Level::STOPPING_REPORTS;
+    let incarnation_id = log.context.metadata.incarnation_id();
+    ReplicaLagReport { incarnation_id, lagging, disconnected, followers, is_stopping }
 }
 
 /// Describes those of the `partitions` that this node leads.
 pub(crate) fn led(log: &Log, partitions: impl IntoIterator<Item = Arc<Partition>>) -> Vec<LedPartition> {
     let describe = |partition: Arc<Partition>| {
         let uid = partition.segment_uid();
-        let lagging = log.led.get(uid).map(|(segment, leading)| leading.lagging(&segment)).unwrap_or_default();
+        let lagging = log.led.get(uid).map_or_default(|(segment, leading)| leading.lagging(&segment));
         let average = |open: Segment| segment_spec::record_bytes(open.size_bytes()).checked_div(open.local_end());
         let record_bytes = partition.led_segment().and_then(average).unwrap_or(0);
         let high_watermark = partition.offsets().high_watermark;
         let stable = partition.is_transactional().then(|| try_last_stable_offset(&partition)).flatten();
         let last_stable_offset = stable.map(|stable| stable.min(high_watermark));
         let open = partition.led_segment().filter(|open| open.spec().uid == uid);
-        let holes = open.map(|open| open.holes(open.committed())).unwrap_or_default();
+        let holes = open.map_or_default(|open| open.holes(open.committed()));
         LedPartition { uid, high_watermark, last_stable_offset, record_bytes, lagging, holes }
     };
     partitions.into_iter().filter(|partition| partition.is_led_here()).map(describe).collect()
@@ -55,6 +58,7 @@ pub(crate) fn brief_report(log: &Log) -> ReplicaReport {
         is_stopping: log.context.shutdown.is_leaving(),
         lagging: metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me)),
         led: Vec::new(),
+        has_slow_links: log.link_test.has_slow_links(),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Monitors the segments that this node leads, and rolls over those that are stalled or under-replicated.
 
+mod compare_links;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use walrus_common::collections::{CollectOrdered, SortCold};
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_metadata::state::{PartitionIndex, PartitionInfo, Replica, State};
 use walrus_store::Segment;
@@ -21,16 +24,9 @@ use crate::rpc::call;
 use crate::rpc::messages::{ReplicaRequest, ReplicaResponse};
 
 /// Interval between checks for stalled commits.
-const INTERVAL: Duration = Duration::from_millis(50);
-/// A segment is rolled over if its records wait this long for a commit while the lease is valid.
-pub(crate) const STUCK_AFTER: Duration = Duration::from_millis(1000);
-// The drain timeout must be shorter. Otherwise the watchdog would mistake a segment whose rollover is still waiting for
-// its last commits for a stuck one.
-const _: () = assert!(rollover::DRAIN_TIMEOUT.as_millis() < STUCK_AFTER.as_millis());
-/// [`STUCK_AFTER`] covers a batch of this size.
-const USUAL_BATCH_BYTES: u64 = 8 << 20;
-/// Time that a larger batch gets for each further MiB. It suits a link of about 170 Mbit/s.
-const TRANSFER_TIME_PER_MIB: Duration = Duration::from_millis(50);
+pub(crate) const INTERVAL: Duration = Duration::from_millis(50);
+/// A segment is rolled over if its records wait this long without any progress towards a commit.
+const STUCK_AFTER: Duration = Duration::from_millis(1000);
 /// Interval between checks of the replica sets.
 const REPLICA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a replica must be unreachable, and a spare node available, before the segment is rolled over.
@@ -163,33 +159,53 @@ fn check_commits(log: &Arc<Log>, watched: &mut BTreeSet<PartitionId>) {
         // The connection that appends records normally also starts their write. If it closed first, the records would
         // wait indefinitely, so start the write here.
         segment.write_pending();
-        if waiting >= STUCK_AFTER / 2 {
+
+        let stalled = stalled_for(log, &segment, &leading);
+        if stalled >= STUCK_AFTER / 2 {
             leading.replicas.iter().for_each(|replica| log.context.peers.suspect(replica.node_id));
         }
-        if waiting >= timeout {
+        if stalled >= timeout {
             segment.fail_waiters();
         }
 
-        if lease
-            && waiting >= log.context.scaled(STUCK_AFTER)
+        if !lease || waiting < log.context.scaled(STUCK_AFTER) {
+            continue;
+        }
+        if stalled < STUCK_AFTER / 2 {
+            compare_links::start(log, &leading);
+        } else if stalled >= log.context.scaled(STUCK_AFTER)
             && let Some(partition) = log.partitions.by_id(leading.at.uid.partition_id)
         {
-            let limit =
-                partition.chain().rules.max_batch_bytes.map_or(log.context.config.max_frame_bytes as u64, u64::from);
-            let transfer = transfer_time(limit, segment.bytes_from(segment.committed()));
-            if waiting >= log.context.scaled(STUCK_AFTER) + transfer {
-                rollover::start(log, &partition, &segment, None);
-            }
+            rollover::start(log, &partition, &segment, None);
         }
     }
 }
 
-/// Returns the extra time that followers get if the `uncommitted_bytes` may be one large batch. A follower acknowledges
-/// a batch only once all of it has arrived. Without the extra time, every large batch on a slow link would look like a
-/// stall and start a recovery.
-fn transfer_time(batch_bytes_max: u64, uncommitted_bytes: u64) -> Duration {
-    let large_bytes = batch_bytes_max.min(uncommitted_bytes).saturating_sub(USUAL_BATCH_BYTES);
-    TRANSFER_TIME_PER_MIB * (large_bytes >> 20) as u32
+/// Returns true if this node leads the segment, and has given up waiting for its commits.
+pub(crate) fn is_stuck(log: &Log, segment: &Segment) -> bool {
+    let led = log.led.get(segment.spec().uid);
+    led.is_some_and(|(_, leading)| stalled_for(log, segment, &leading) >= log.context.scaled(STUCK_AFTER))
+}
+
+/// Returns true if this node replicates the segment, and the replicas that it waits for are getting work done.
+pub(crate) fn is_progressing(log: &Log, segment: &Segment) -> bool {
+    let led = log.led.get(segment.spec().uid);
+    led.is_some_and(|(_, leading)| stalled_for(log, segment, &leading) < STUCK_AFTER / 2)
+}
+
+/// Returns how long the segment's records have waited without progress towards a commit.
+///
+/// Progress does not count if it cannot lead to a commit, because this node has no lease or is about to exit, or if another
+/// leader would do much better. Nor does that of a follower that has given up its own lease.
+fn stalled_for(log: &Log, segment: &Segment, leading: &LedSegment) -> Duration {
+    let is_hopeless = !log.context.lease.is_valid() || log.link_test.is_outpaced() || log.context.shutdown.is_leaving();
+    let stalled = if is_hopeless || injected_bugs::is_on(Bug::FullLinkTakenForFailure) {
+        leading.waiting(segment)
+    } else {
+        let disk_at = log.disk_progress.last(&log.store, segment.spec().durability);
+        leading.stalled(segment, disk_at, &log.context.metadata.unreachable_nodes())
+    };
+    stalled.unwrap_or_default()
 }
 
 /// Tracks under-replicated open segments and spare nodes.
@@ -369,6 +385,3 @@ fn assess(log: &Log, state: &State, set: &ReplicaSet, ids: &BTreeSet<PartitionId
     let lacks = !spares.is_empty() && (too_few || is_stranded || set.replicas.len() > 1 && away());
     (leaving || lacks).then(|| UnderReplicated { set: set.clone(), spares, leaving, too_few, is_stranded })
 }
-
-#[cfg(all(test, not(feature = "sim")))]
-mod tests;

@@ -6,15 +6,18 @@
 //! ```text
 //!  a slow node                                            every other node
 //!  a write or a task has waited 200 ms ── its delays ──▶  starts test writes (`disk_test.rs`)
-//!                                      ◀─ their delays ─
+//!                                      ◀─ their delays ─  and how fast their disks write (`disk_speed.rs`)
 //!  a majority of the voters is much faster:  it gives up once it is stalled (`lease/self_check.rs`)
 //!  the majority is slow too:                 all nodes extend their timeouts to cover the majority's delay
 //! ```
 //! A healthy cluster sends no such messages and makes no test writes. Safety does not depend on any of this.
 //!
 //! **Invariant:** a node gives up its lease or the Raft leadership because of a delay only if a majority of the voters,
-//! not counting itself, has just reported less than a third of that delay.
+//! not counting itself, has just reported less than a third of that delay, and three times the speed at which its disk
+//! is working off what it waits for. So a disk that writes as fast as the others never counts as stalled, however long
+//! its queue is.
 
+pub(crate) mod disk_speed;
 pub(crate) mod disk_test;
 
 use std::collections::BTreeSet;
@@ -25,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use walrus_common::collections::{CollectOrdered, SmallMap, SortCold};
 use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::platform::disk::PAGE_BYTES;
 use walrus_common::types::{Delays, NodeId};
 use walrus_store::STALL_TIMEOUT;
 
@@ -37,8 +41,8 @@ use crate::rpc::{Reply, Request};
 /// A node with this delay compares itself with the others. Their test writes start only then, and need the rest of
 /// [`STALL_TIMEOUT`] to show that they are slow too.
 const SLOW: Duration = Duration::from_millis(200);
-/// Another node can do better if its delay is shorter by this factor. Equal disks differ by up to 2, because a write
-/// may have to wait for the one before it.
+/// Another node can do better if its delay is shorter and its disk faster by this factor. The delays of equal disks
+/// differ by up to 2, because a write may have to wait for the one before it.
 const BETTER: u32 = 3;
 /// How long a report counts, and the timeout of its request. A slow node reports ten times per second.
 const REPORT_LIFETIME: Duration = Duration::from_secs(1);
@@ -61,6 +65,19 @@ struct Report {
     majority: Duration,
     /// When the report arrived, or for a reply, when its request was sent.
     at: Instant,
+}
+
+impl Report {
+    /// Returns true if the sender does much better than a node that has waited for `delay`, with progress at that speed.
+    fn outpaces(&self, delay: Duration, progress_bytes_per_s: u64) -> bool {
+        // A write that was in flight at the time of a report may still be, so the report's age counts as delay.
+        let waits_less = BETTER * (self.delays.longest() + self.at.elapsed()) <= delay;
+
+        // An idle disk writes little, but its test writes show that it can store at least one page per delay.
+        let tested_bytes_per_s = PAGE_BYTES * 1000 / u64::from(self.delays.disk_ms.max(1));
+        let bytes_per_s = self.delays.disk_bytes_per_s.max(tested_bytes_per_s);
+        waits_less && bytes_per_s / u64::from(BETTER) >= progress_bytes_per_s
+    }
 }
 
 impl DelayTable {
@@ -91,10 +108,9 @@ impl DelayTable {
         self.0.lock().reports.get(&node_id).is_some_and(|report| from_ms(report.delays.threads_ms) >= SLOW)
     }
 
-    /// Returns true if a majority of the `voters`, without this node, is much faster than `delay`.
-    fn is_outpaced(&self, delay: Duration, voters: &BTreeSet<NodeId>) -> bool {
-        // A write that was in flight at the time of a report may still be, so the report's age counts as delay.
-        let is_faster = |report: &Report| BETTER * (report.delays.longest() + report.at.elapsed()) <= delay;
+    /// Returns true if a majority of the `voters`, without this node, [does much better](Report::outpaces).
+    fn is_outpaced(&self, delay: Duration, progress_bytes_per_s: u64, voters: &BTreeSet<NodeId>) -> bool {
+        let is_faster = |report: &Report| report.outpaces(delay, progress_bytes_per_s);
         let inner = self.0.lock();
         2 * voters.iter().filter(|voter| inner.reports.get(voter).is_some_and(is_faster)).count() > voters.len()
     }
@@ -119,12 +135,13 @@ impl DelayTable {
 }
 
 impl RaftNode {
-    /// Returns true if other nodes would serve this node's partitions with much less than `delay`.
-    pub(crate) fn others_can_do_better(&self, delay: Duration) -> bool {
+    /// Returns true if other nodes would serve this node's partitions with much less than `delay`, and much faster than
+    /// the progress that this node is making meanwhile.
+    pub(crate) fn others_can_do_better(&self, delay: Duration, progress_bytes_per_s: u64) -> bool {
         if self.is_alone() || injected_bugs::is_on(Bug::SlowMajorityGivesUp) {
             return !self.is_alone();
         }
-        self.delays.is_outpaced(delay, &self.voters().into_iter().map(node_of).collect_ordered())
+        self.delays.is_outpaced(delay, progress_bytes_per_s, &self.voters().into_iter().map(node_of).collect_ordered())
     }
 
     /// Reports this node's delays to all others if it is slow, and adapts the timeouts to the majority's delay.
@@ -166,16 +183,26 @@ impl RaftNode {
 }
 
 impl Metadata {
+    /// Returns true if any node is slow enough to compare itself with the others.
+    pub fn is_any_node_slow(&self) -> bool {
+        self.raft_node.delays.needs_test_writes()
+    }
+
     /// Returns the nodes, this one included, whose disk or request threads take longer than the stall timeout. A
     /// shorter delay is returned as zero. This needs no lease.
     pub fn slow_nodes(&self) -> Vec<(NodeId, Delays)> {
         let limit_ms = to_ms(self.raft_node.peers.backoff().for_lease(STALL_TIMEOUT));
         let if_long = |ms| if ms >= limit_ms { ms } else { 0 };
+        let long_ones = |it: Delays| Delays {
+            disk_ms: if_long(it.disk_ms),
+            threads_ms: if_long(it.threads_ms),
+            disk_bytes_per_s: 0,
+        };
         let inner = self.raft_node.delays.0.lock();
         let reported = inner.reports.iter().map(|(node_id, report)| (*node_id, report.delays));
         reported
             .chain([(self.raft_node.node_id, inner.own)])
-            .map(|(node_id, it)| (node_id, Delays { disk_ms: if_long(it.disk_ms), threads_ms: if_long(it.threads_ms) }))
+            .map(|(node_id, delays)| (node_id, long_ones(delays)))
             .filter(|(_, delays)| *delays != Delays::default())
             .collect()
     }

@@ -35,6 +35,8 @@ use crate::raft::types::node_of;
 
 /// A link is failing after this many failed probes in a row. A pause of either process can fail one.
 const FAILED_PROBES: u32 = 2;
+/// The status names a link after this many. By then, a node that has died has lost its lease, and is named instead.
+const LASTING_PROBES: u32 = 4;
 /// How often a node checks whether it should probe, and how often a voter recomputes the excluded nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -102,6 +104,13 @@ impl Links {
         // The link to a dead node fails too, but that is not the reason for the exclusion.
         let named = both_ways.filter(|(end, other)| is_running(end) == Some(true) && is_running(other) != Some(false));
         named.collect_ordered::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Returns the nodes to which this node's own probes keep failing.
+    pub(crate) fn lasting_failures(&self) -> Vec<NodeId> {
+        let inner = self.inner.lock();
+        let lasting = inner.failures.iter().filter(|(_, failures)| **failures >= LASTING_PROBES);
+        lasting.map(|(node, _)| node.node_id).collect()
     }
 
     /// Returns true if a voter has recently said that it excludes this node.

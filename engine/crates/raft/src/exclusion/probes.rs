@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use tokio::time::{Instant, sleep, timeout};
 use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::types::NodeId;
@@ -24,6 +24,9 @@ use crate::rpc::{Reply, Request};
 const PROBE_BYTES: usize = 10 << 10;
 /// Timeout for each of a probe's two steps, and for a report.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// The connections that a probe tries at most, and the time between their starts.
+const ATTEMPTS: u32 = 4;
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a round of probes, unless a link has just begun to fail. Such a link is probed again without it.
 const ROUND_INTERVAL: Duration = Duration::from_millis(800);
 /// How long a voter keeps a report. This must exceed the slowest round of probes plus a slow delivery. Otherwise a
@@ -83,7 +86,7 @@ fn may_probe(raft_node: &RaftNode) -> bool {
 /// Returns whether the link to the node at `address` works. Returns `None` if the node itself is stalled: its link is
 /// not to blame, but neither can it be part of a working majority.
 async fn probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> Option<bool> {
-    match send_probe(raft_node, node_id, address).await {
+    match first_success(|| send_probe(raft_node, node_id, address)).await {
         Some(Reply::Probe(_)) => Some(true),
         Some(_) => None,
         // The request threads accept new connections, so a node in which they are stuck cannot even refuse.
@@ -92,11 +95,25 @@ async fn probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> Option<b
     }
 }
 
+/// Starts overlapping attempts until one succeeds. Returns `None` if all fail.
+///
+/// A full link drops packets, and TCP waits a second before it repeats the first one of a connection. One attempt would
+/// therefore often fail on a link that works, also between two idle nodes whose zones are busy. A broken link fails all.
+pub(super) async fn first_success<T, F: Future<Output = Option<T>>>(attempt: impl Fn() -> F) -> Option<T> {
+    let attempt = &attempt;
+    let start = |number| async move {
+        sleep(number * ATTEMPT_INTERVAL).await;
+        attempt().await.ok_or(())
+    };
+    let (outcome, _) = select_ok((0..ATTEMPTS).map(start).map(Box::pin)).await.ok()?;
+    Some(outcome)
+}
+
 async fn send_probe(raft_node: &RaftNode, node_id: NodeId, address: &str) -> Option<Reply> {
-    // Use the full backoff only if this node is itself starved. A peer behind a slow link also raises the backoff of
-    // the nodes that wait for it, and the longer timeout would then let that peer pass the probe.
+    // Use the full backoff only if this node is itself starved, or if the probe queues behind many records. A peer behind
+    // a narrow link also raises the backoff of the nodes that wait for it, and would pass with the longer timeout.
     let backoff = raft_node.peers.backoff();
-    let time = if raft_node.holder.self_check().is_starved() {
+    let time = if raft_node.holder.self_check().is_starved() || raft_node.peers.is_busy(node_id) {
         backoff.scale_by_symptoms(TIMEOUT)
     } else {
         backoff.for_lease(TIMEOUT)

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 use walrus_metadata::state::fixtures::cluster_in_racks;
 
-use super::probes::REPORT_LIFETIME;
+use super::probes::{REPORT_LIFETIME, first_success};
 use super::*;
 
 fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
@@ -108,6 +108,20 @@ fn nobody_is_excluded_unless_a_majority_of_the_voters_is_known_to_work() {
 }
 
 #[test]
+fn links_that_all_fail_exclude_no_node_but_are_named_once_that_lasts() {
+    let scene = Scene::new();
+    for _ in 0..LASTING_PROBES {
+        assert_eq!(scene.links.lasting_failures(), []);
+        scene.probe(&[2, 3]);
+    }
+    assert!(scene.excluded().is_empty());
+    assert_eq!(scene.links.lasting_failures(), [NodeId(2), NodeId(3)]);
+
+    scene.probe(&[3]);
+    assert_eq!(scene.links.lasting_failures(), [NodeId(3)]);
+}
+
+#[test]
 fn dead_nodes_are_excluded_even_if_fewer_nodes_report_them() {
     let scene = Scene { state: cluster_in_racks(&[""; 9]), ..Scene::new() };
     let probe = |ids: &[u64]| scene.links.record_round(ids.iter().map(|id| (scene.node(*id), id % 3 != 0)));
@@ -157,4 +171,29 @@ fn a_new_node_that_cannot_reach_a_voter_is_excluded_and_both_ends_are_named() {
     assert_eq!(scene.links.failing_links(), [], "it may have stopped since");
     scene.report(4, &[3]);
     assert_eq!(scene.links.failing_links(), [(NodeId(4), NodeId(3))]);
+}
+
+/// Probes a link on which the first `lost` attempts time out after a second. Returns whether the probe has passed, the
+/// number of its attempts, and the milliseconds that it took.
+async fn probe_lossy_link(lost: u32) -> (bool, u32, u128) {
+    let attempts = std::cell::Cell::new(0);
+    let attempt = || async {
+        let is_lost = attempts.replace(attempts.get() + 1) < lost;
+        if is_lost {
+            sleep(Duration::from_secs(1)).await;
+            return None;
+        }
+        Some(())
+    };
+
+    let began = Instant::now();
+    let has_passed = first_success(attempt).await.is_some();
+    (has_passed, attempts.get(), began.elapsed().as_millis())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_fails_only_if_four_overlapping_attempts_do() {
+    assert_eq!(probe_lossy_link(0).await, (true, 1, 0));
+    assert_eq!(probe_lossy_link(3).await, (true, 4, 300));
+    assert_eq!(probe_lossy_link(u32::MAX).await, (false, 4, 1300));
 }

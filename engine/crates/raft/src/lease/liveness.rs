@@ -98,9 +98,16 @@ impl Metadata {
         self.raft_node.liveness.0.lock().excluded.clone()
     }
 
-    /// Returns the failing links of the excluded nodes, each with the excluded end first.
+    /// Returns the failing links of the excluded nodes, each with the excluded end first, and this node's own to nodes
+    /// that have a lease. A fault that affects all links excludes no node, so only the latter show it.
     pub fn failing_links(&self) -> Vec<(NodeId, NodeId)> {
-        self.raft_node.liveness.0.lock().failing_links.clone()
+        let mut links = self.raft_node.liveness.0.lock().failing_links.clone();
+        if self.raft_node.holder.lease().is_valid() {
+            let unreachable = self.unreachable_nodes();
+            let running = self.raft_node.links.lasting_failures().into_iter().filter(|id| !unreachable.contains(id));
+            links.extend(running.map(|other| (self.raft_node.node_id, other)));
+        }
+        links
     }
 }
 

@@ -21,11 +21,13 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
+use walrus_common::level::Level;
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::{Delays, Pressure};
 use walrus_store::{Health, STALL_TIMEOUT};
 
 use super::to_ms;
+use crate::delays::disk_speed::DiskSpeed;
 use crate::delays::disk_test::DiskTest;
 use crate::raft::RaftNode;
 
@@ -92,7 +94,7 @@ impl SelfCheck {
         }
     }
 
-    /// Forgets the pending index after a leader change, because that entry may never commit.
+    /// Forgets the pending index, as after a leader change, when that entry may never commit.
     pub(super) fn clear_pending(&self) {
         *self.pending.lock() = None;
     }
@@ -125,28 +127,49 @@ pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>, mut disk_test: DiskTe
     let self_check = raft_node.holder.self_check();
     let mut now = Instant::default();
     let mut probe = Probe::default();
+    let mut disk_speed = DiskSpeed::default();
     let mut disk_was_stalled = false;
     let mut threads_were_stuck = false;
     loop {
         sleep(CHECK_INTERVAL).await;
         let slowdown = if self_check.is_starved() { raft_node.peers.backoff().symptoms_factor() } else { 1 };
         now = now.plus(CHECK_INTERVAL / slowdown);
-        // Poll both without short-circuiting, because each measures from its previous poll.
+
         let store = &self_check.store;
-        let is_overdue = store.is_stalled(now) | raft_node.log.is_stalled(now, store.backlog_bytes());
-        let disk_wait = store.longest_wait(now).max(raft_node.log.longest_wait(now));
+        let log_wait = raft_node.log.time_without_progress(now);
+        let disk_wait = store.time_without_progress(now).max(log_wait);
         let threads_wait = self_check.request_threads.get().map_or(Duration::ZERO, |runtime| probe.delay(runtime, now));
-        let tested = disk_test.poll(raft_node.delays.needs_test_writes() && !raft_node.is_alone());
-        let own = Delays { disk_ms: to_ms(disk_wait.max(tested)), threads_ms: to_ms(threads_wait) };
+        let stall_timeout = raft_node.peers.backoff().for_lease(STALL_TIMEOUT);
+
+        let is_comparing = raft_node.delays.needs_test_writes() && !raft_node.is_alone();
+        let tested = disk_test.poll(is_comparing);
+        disk_speed.record(is_comparing.then(|| store.device_written_bytes()).flatten(), stall_timeout);
+        let progress_bytes_per_s = disk_speed.progress_bytes_per_s(disk_wait, store.unwritten_bytes());
+        if !log_wait.is_zero() && progress_bytes_per_s > 0 {
+            // The node is behind only because its Raft log waits for a working disk. The comparison below judges that.
+            // If it stopped renewing, its segments would be recovered by nodes whose disks may be no faster.
+            self_check.clear_pending();
+        }
+
+        let reports_speed = raft_node.view.level.applied() >= Level::DISK_SPEEDS;
+        let own = Delays {
+            disk_ms: to_ms(disk_wait.max(tested)),
+            threads_ms: to_ms(threads_wait),
+            disk_bytes_per_s: if reports_speed { disk_speed.bytes_per_s() } else { 0 },
+        };
         raft_node.delays.update(own, raft_node.delay_report_lifetime());
         raft_node.compare_delays();
 
         // Only real writes make a node give up. While a slow disk has none to do, it holds up no client.
-        let disk_is_stalled = is_overdue
-            && disk_wait >= raft_node.peers.backoff().for_lease(STALL_TIMEOUT)
-            && raft_node.others_can_do_better(disk_wait);
+        let disk_is_stalled =
+            disk_wait >= stall_timeout && raft_node.others_can_do_better(disk_wait, progress_bytes_per_s);
+        if progress_bytes_per_s > 0 && !disk_is_stalled {
+            // Without this, a leader would give up on the segments that wait for this disk, here or on another node.
+            store.record_device_progress();
+        }
+
         let threads_are_stuck = threads_wait >= STUCK_LEASES * raft_node.timeouts.lease;
-        let stalled = disk_is_stalled || threads_are_stuck && raft_node.others_can_do_better(threads_wait);
+        let stalled = disk_is_stalled || threads_are_stuck && raft_node.others_can_do_better(threads_wait, 0);
         self_check.is_stalled.store(stalled, Ordering::Release);
         if stalled {
             raft_node.holder.give_up(raft_node.timeouts.lease);

@@ -1,10 +1,10 @@
 //! The Raft messages for which Walrus defines the wire format itself. The format is part of a [feature
 //! level](walrus_common::level), so it must not change with openraft's types.
 
-use openraft::raft::{AppendError, AppendResult, ConflictHint, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint, VoteRequest};
 use serde::{Deserialize, Serialize};
 
-use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
+use super::types::{LeaderId, LogId, RaftId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
 /// Why a node's Raft gave no response.
 #[derive(Debug, Serialize, Deserialize)]
@@ -19,6 +19,28 @@ impl RaftFailure {
     /// since the node logs it as it exits.
     pub(super) fn stopped(_: impl std::error::Error) -> Self {
         RaftFailure::Stopped
+    }
+}
+
+/// A request without entries, for a follower that holds exactly what is committed: the term, leader and index of that
+/// last entry, which the sender has written. These are most of an idle cluster's messages, so the fields have no names.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Heartbeat(u64, RaftId, u64);
+
+impl Heartbeat {
+    /// Returns the short form of a request, if [`Heartbeat::request`] would restore all of it.
+    pub(super) fn of(request: &AppendEntriesRequest<TypeConfig>) -> Option<Self> {
+        let AppendEntriesRequest { vote, prev_log_id, entries, leader_commit } = request;
+        let LogId { leader_id, index } = (*prev_log_id)?;
+        (entries.is_empty() && leader_commit == prev_log_id && *vote == Vote { leader_id, committed: true })
+            .then_some(Heartbeat(leader_id.term, leader_id.node_id, index))
+    }
+
+    pub(super) fn request(self) -> AppendEntriesRequest<TypeConfig> {
+        let Heartbeat(term, node_id, index) = self;
+        let last = Some(LogId::new(LeaderId { term, node_id }, index));
+        let vote = Vote::new_committed(term, node_id);
+        AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last }
     }
 }
 
@@ -124,7 +146,23 @@ pub(crate) struct SnapshotChunk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::LeaderId;
+
+    #[test]
+    fn only_a_request_that_can_be_restored_is_shortened() {
+        let changes: [fn(&mut AppendEntriesRequest<TypeConfig>); 5] = [
+            |request| request.vote.leader_id.term += 1,
+            |request| request.vote.leader_id.node_id += 1,
+            |request| request.vote.committed = false,
+            |request| request.leader_commit = None,
+            |request| request.entries.push(openraft::entry::RaftEntry::new_blank(request.prev_log_id.unwrap())),
+        ];
+        for change in changes {
+            let mut request = Heartbeat(1, 2, 3).request();
+            assert!(matches!(Heartbeat::of(&request), Some(Heartbeat(1, 2, 3))));
+            change(&mut request);
+            assert!(Heartbeat::of(&request).is_none(), "{request:?}");
+        }
+    }
 
     #[test]
     fn the_result_of_an_append_survives_the_wire_and_an_impossible_one_is_refused() {

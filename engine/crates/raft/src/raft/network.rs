@@ -13,13 +13,14 @@ use openraft::raft::{
 use openraft::{BasicNode, OptionalSend};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
+use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Control};
 
 use super::election::Election;
 use super::log::RaftLog;
-use super::messages::Appended;
+use super::messages::{Appended, Heartbeat};
 use super::snapshot_transfer;
 use super::state_machine::View;
 use super::types::{RaftId, Snapshot, TypeConfig, Vote, node_of};
@@ -139,9 +140,14 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             Reply::Append(Ok(appended)) if appended != Appended::PartialSuccess(previous) => {
                 appended.result(previous, last)
             }
+            Reply::Heartbeat if last == previous => Some(Ok(last)),
             _ => None,
         };
-        self.ask(Request::Append { target: self.target, request }, REPLY_TIMEOUT, unpack).await
+        let request = match Heartbeat::of(&request).filter(|_| view.level.applied() >= Level::SHORT_HEARTBEATS) {
+            Some(heartbeat) => Request::Heartbeat(self.target, heartbeat),
+            None => Request::Append { target: self.target, request },
+        };
+        self.ask(request, REPLY_TIMEOUT, unpack).await
     }
 
     async fn full_snapshot(

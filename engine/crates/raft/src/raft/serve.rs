@@ -64,6 +64,11 @@ impl RaftNode {
             {
                 Reply::Bad("the sender is excluded".into())
             }
+            Request::Heartbeat(target, heartbeat) => {
+                let append = Request::Append { target, request: heartbeat.request() };
+                let reply = Box::pin(self.handle_request(from, append)).await;
+                if matches!(reply, Reply::Append(Ok(Appended::Success))) { Reply::Heartbeat } else { reply }
+            }
             Request::Append { request, .. } => {
                 self.election.record_term(request.vote.leader_id.term, self.peers.backoff());
                 let appended = flow_control::append(&self.raft, &self.log, request).await;

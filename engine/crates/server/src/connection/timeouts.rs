@@ -7,17 +7,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_context::error::{BrokerError, ErrorKind};
 
+use super::spool::SLOW_AFTER;
 use super::{Channel, Close, PendingResponses};
-
-/// How often a connection in the middle of a large frame checks whether its client has stalled.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl<O: PendingResponses> Channel<O> {
     /// Fails if the client has timed out. Otherwise the task is woken in time for the next check.
     pub(super) fn check_deadline(&mut self, cx: &mut Context<'_>) -> Result<(), Close> {
         let Some(deadline) = self.deadline() else { return Ok(()) };
-        let may_stall = self.awaits_large_frame();
-        let next_check = || if may_stall { deadline.min(Instant::now() + STALL_CHECK_INTERVAL) } else { deadline };
+        // A stalled client does not wake the task, which must still notice when its frame has to give up its buffer.
+        let may_spool = self.holds_partial_frame();
+        let next_check = || if may_spool { deadline.min(Instant::now() + SLOW_AFTER) } else { deadline };
         // Every request moves the deadline to a later time, and resetting the timer each time would be costly. The
         // timer is therefore reset here only for an earlier deadline. If it fires too early, the loop below sets it
         // again.
@@ -29,27 +28,9 @@ impl<O: PendingResponses> Channel<O> {
                 self.broker.counters.connection_timeouts.fetch_add(1, Ordering::Relaxed);
                 return Err(self.timeout_reason());
             }
-            if may_stall && self.has_stalled() {
-                self.broker.counters.connection_timeouts.fetch_add(1, Ordering::Relaxed);
-                let text = "the frame stopped arriving while the node was short of request memory; send it again";
-                return Err(Close::Rejected(BrokerError::new(ErrorKind::Overloaded, text)));
-            }
             self.timer.as_mut().reset(next_check());
         }
         Ok(())
-    }
-
-    fn awaits_large_frame(&self) -> bool {
-        !self.serving && self.frame.is_some() && self.input.needs_buffer(self.missing)
-    }
-
-    /// Returns true if the request memory is overdrawn and the client is sending its frame too slowly, so that it must
-    /// be disconnected to free the memory. Bytes that wait in the kernel's receive buffer count as sent.
-    fn has_stalled(&self) -> bool {
-        let timeout = Duration::from_millis(self.broker.context.config.frame_timeout_ms);
-        let overdue = self.frame.and_then(|frame| frame.overdue_bytes(timeout, self.input.bytes().len()));
-        self.memory.buffers.is_overdrawn()
-            && overdue.is_some_and(|bytes| !self.stream.has_received(bytes.min(self.missing)))
     }
 
     /// Returns the earliest time at which the client times out.

@@ -3,7 +3,9 @@
 //! `Produce` requests are pipelined: they do not wait for one another. Any other request runs after all earlier ones
 //! have completed, as in Apache Kafka.
 
+use std::future::pending;
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -15,13 +17,16 @@ use walrus_context::connection_number::ConnectionNumber;
 use walrus_context::error::{BrokerError, ErrorKind};
 
 use super::apis::Api;
+use super::clients::Abilities;
 use super::fetch::{KeptFetch, Referrals};
 use super::handler::RequestContext;
 use super::leader_wait::ProducedPartitions;
+use super::old_routes::OldRoutes;
 use super::produce::PendingProduces;
 use super::produce::decompress::Validator;
-use super::produce::forward::Redirect;
-use super::produce::order::{LeaderDeadline, PendingRetries};
+use super::produce::order::{LeaderDeadline, MissedPredecessor, PendingRetries};
+use super::produce::parts::{FIELDS_BYTES_MAX, Parts};
+use super::produce::redirect::Redirect;
 use super::reauthentication::Exchange;
 use super::request::{Header, Request, peek_client_id};
 use super::share::KeptSession;
@@ -50,9 +55,13 @@ pub(crate) struct Connection {
     pub(super) channel: Channel<PendingProduces>,
     number: ConnectionNumber,
     client_address: Option<IpAddr>,
+    pub(super) abilities: Abilities,
     pub(super) leader_deadline: LeaderDeadline,
+    pub(super) missed_predecessor: MissedPredecessor,
     pub(super) pending_retries: PendingRetries,
     pub(super) produced_to: ProducedPartitions,
+    /// `None` unless the input continues a large `Produce` request.
+    pub(super) parts: Option<Box<Parts>>,
     /// True if the node has caught up with the cluster's metadata since the current requests were read.
     pub(super) has_caught_up: bool,
     pub(super) redirect: Redirect,
@@ -67,6 +76,18 @@ pub(crate) struct Connection {
     stage: Stage,
 }
 
+/// The request at the front of the input.
+enum Frame {
+    Incomplete,
+    Complete {
+        end: usize,
+    },
+    /// A `Produce` request that is handled in parts, and whose header has arrived.
+    Large {
+        end: usize,
+    },
+}
+
 /// How far a connection has progressed, not counting `ApiVersions` and the login. An isolated node closes an
 /// established connection in order and resets any other, for the reasons given in the `gate` module.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -79,16 +100,19 @@ enum Stage {
 }
 
 impl Connection {
-    pub(crate) fn new(mut channel: Channel<PendingProduces>, number: ConnectionNumber) -> Self {
+    pub(crate) fn new(mut channel: Channel<PendingProduces>, number: ConnectionNumber, abilities: Abilities) -> Self {
         // Consumers prefetch, and read the response only when the application polls again.
         channel.allows_slow_reader = true;
         Connection {
             client_address: channel.client_address(),
             channel,
             number,
+            abilities,
             leader_deadline: LeaderDeadline::default(),
+            missed_predecessor: MissedPredecessor::default(),
             pending_retries: PendingRetries::default(),
             produced_to: ProducedPartitions::default(),
+            parts: None,
             has_caught_up: false,
             redirect: Redirect::default(),
             validator: Validator::default(),
@@ -123,11 +147,21 @@ impl Connection {
             }
             Err(Close::Rejected(rejection)) => {
                 // The protocol has no response for an invalid request, so close the connection as Apache Kafka does.
-                tracing::info!(%rejection, "closing a Kafka connection after an invalid request");
+                let client = self.client_address.map(tracing::field::display);
+                if matches!(rejection.kind, ErrorKind::FrameTooLarge | ErrorKind::Overloaded) {
+                    let memory = self.channel.broker.context.config.budgets.limit;
+                    tracing::warn!(client, %memory, %rejection, "closing a Kafka connection at a limit of this node");
+                } else {
+                    tracing::info!(client, %rejection, "closing a Kafka connection after an invalid request");
+                }
                 self.channel.close_after_error().await
             }
             Err(close) => Err(close),
         }
+    }
+
+    pub(super) fn old_routes(&self) -> OldRoutes {
+        OldRoutes::of(&self.channel.broker.log, self.abilities)
     }
 
     /// Queues a response without records.
@@ -140,7 +174,14 @@ impl Connection {
         let mut stopping = Box::pin(self.channel.broker.context.shutdown.stopping());
         self.handle_input().await?;
         loop {
-            match self.channel.next(stopping.as_mut(), &mut false).await? {
+            // A request whose first parts are stored may finish while the node drains its connections. Its client would
+            // otherwise send those parts again.
+            let event = if self.parts.is_some() {
+                self.channel.next(Pin::new(&mut pending()), &mut false).await
+            } else {
+                self.channel.next(stopping.as_mut(), &mut false).await
+            };
+            match event? {
                 Event::Data { bytes } => {
                     self.handle_input().await?;
                     self.signal_redirect(bytes).await?;
@@ -156,6 +197,9 @@ impl Connection {
         let mut input = self.channel.take_input();
         let handled = self.handle_frames(&mut input).await;
         self.channel.restore_input(input, matches!(handled, Ok(true)));
+        if self.parts.is_some() {
+            self.channel.expect_more_of_frame();
+        }
         handled.map(drop)
     }
 
@@ -163,24 +207,31 @@ impl Connection {
     async fn handle_frames(&mut self, input: &mut Input) -> Result<bool, Close> {
         let mut any = false;
         loop {
+            if let Some(parts) = self.parts.take() {
+                if !Box::pin(self.produce_part(parts, input)).await? {
+                    return Ok(any);
+                }
+                any = true;
+                self.channel.wait_for_capacity().await?;
+                continue;
+            }
+
             self.wait_for_quotas(input).await?;
-            let Some(end) = self.frame_end(input.bytes())? else { return Ok(any) };
+            let end = match self.first_frame(input.bytes())? {
+                Frame::Incomplete => return Ok(any),
+                Frame::Complete { end } => end,
+                Frame::Large { .. } if self.channel.broker.context.shutdown.is_stopping() => return Ok(any),
+                Frame::Large { end } => {
+                    self.begin_parts(input, end)?;
+                    any = true;
+                    continue;
+                }
+            };
             any = true;
 
             let bytes = &input.bytes()[PREFIX_BYTES..end];
             let request = Request::parse(bytes)?;
-            self.check_lifetime(request.header.api)?;
-
-            if request.header.api != Api::Versions {
-                self.stage = match self.stage {
-                    Stage::New => Stage::FirstRequests,
-                    _ if self.channel.pending_responses.is_empty() => Stage::Established,
-                    stage => stage,
-                };
-                if self.channel.broker.context.lease.is_isolated() {
-                    return Err(Close::Isolated);
-                }
-            }
+            self.admit(&request)?;
 
             if request.header.api == Api::Produce {
                 self.produce(request.with_limits(&self.channel.broker.context.config, end), end).await?;
@@ -221,6 +272,24 @@ impl Connection {
         }
     }
 
+    /// Fails if the connection must end before this request.
+    pub(super) fn admit(&mut self, request: &Request<'_>) -> Result<(), Close> {
+        self.check_lifetime(request.header.api)?;
+        if request.header.api == Api::Versions {
+            return Ok(());
+        }
+
+        self.stage = match self.stage {
+            Stage::New => {
+                self.abilities = Abilities::of_own_client(request).unwrap_or(self.abilities);
+                Stage::FirstRequests
+            }
+            _ if self.channel.pending_responses.is_empty() => Stage::Established,
+            stage => stage,
+        };
+        if self.channel.broker.context.lease.is_isolated() { Err(Close::Isolated) } else { Ok(()) }
+    }
+
     /// Pauses before the first request, which may be incomplete, while its client is over a quota.
     async fn wait_for_quotas(&mut self, input: &mut Input) -> Result<(), Close> {
         let Some(client_id) = peek_client_id(input.bytes()) else { return Ok(()) };
@@ -234,11 +303,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns the end of the first frame, or `None` if it is incomplete.
-    fn frame_end(&mut self, bytes: &[u8]) -> Result<Option<usize>, Close> {
+    /// Looks at the first frame, and records how many more bytes it needs.
+    fn first_frame(&mut self, bytes: &[u8]) -> Result<Frame, Close> {
         let Some(prefix) = bytes.first_chunk::<PREFIX_BYTES>() else {
             self.channel.missing = PREFIX_BYTES - bytes.len();
-            return Ok(None);
+            return Ok(Frame::Incomplete);
         };
         let most = frame_bytes_max(&self.channel.broker.context.config);
         let bytes_announced = u32::from_be_bytes(*prefix);
@@ -253,12 +322,18 @@ impl Connection {
         let config = &self.channel.broker.context.config;
         let is_copy = starts_with(bytes, Api::AppendToMirror);
         let limit = if is_copy { request_size::copy_bytes_max(config) } else { request_size::bytes_max(config) };
-        if end > PREFIX_BYTES + limit && has_key && !starts_with(bytes, Api::Produce) {
+        let is_large = end > PREFIX_BYTES + limit;
+        if is_large && has_key && !starts_with(bytes, Api::Produce) {
             let text = format!("requests other than Produce are limited to {limit} bytes; split the request");
             return Err(Close::Rejected(BrokerError::new(ErrorKind::FrameTooLarge, text)));
         }
-        self.channel.missing = end.saturating_sub(bytes.len());
-        Ok((end <= bytes.len()).then_some(end))
+
+        self.channel.missing = if is_large { FIELDS_BYTES_MAX } else { end }.saturating_sub(bytes.len());
+        Ok(match self.channel.missing {
+            0 if is_large => Frame::Large { end },
+            0 => Frame::Complete { end },
+            _ => Frame::Incomplete,
+        })
     }
 
     /// Holds a request while this node has no lease. See [`gate`].
@@ -299,7 +374,9 @@ impl Connection {
             Some(queue) => self.channel.send_while(Box::pin(turns::take(queue))).await?,
             None => None,
         };
-        if request.header.api != Api::Versions {
+        if request.header.api == Api::Versions {
+            self.abilities = Abilities::reported_in(&request.decode()?);
+        } else {
             self.pass_gate().await?;
         }
         self.channel.session.refresh();
@@ -320,6 +397,7 @@ impl Connection {
             client_address: self.client_address,
             client_id: request.client_id,
             version: request.header.version,
+            old_routes: self.old_routes(),
             access: OnceLock::new(),
             decompression_cost: AtomicUsize::new(0),
         };

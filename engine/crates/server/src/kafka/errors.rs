@@ -11,7 +11,7 @@ use walrus_partitions::transactions::VerifyError;
 use super::wire::{Encode, Writer};
 
 /// A Kafka error code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::FromRepr)]
 #[repr(i16)]
 pub enum Code {
     #[default]
@@ -67,6 +67,7 @@ pub enum Code {
     StorageError = 56,
     LogDirNotFound = 57,
     SaslAuthenticationFailed = 58,
+    UnknownProducerId = 59,
     DelegationTokenAuthDisabled = 61,
     NonEmptyGroup = 68,
     GroupIdNotFound = 69,

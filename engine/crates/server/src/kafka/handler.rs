@@ -13,6 +13,7 @@ use walrus_context::access::Session;
 use walrus_context::connection_number::ConnectionNumber;
 use walrus_security::access::AccessSnapshot;
 
+use super::old_routes::OldRoutes;
 use super::request::Request;
 use super::wire::{Encode, Malformed};
 use crate::connection::Close;
@@ -29,6 +30,7 @@ pub struct RequestContext<'a> {
     pub client_address: Option<IpAddr>,
     pub client_id: Option<&'a str>,
     pub version: i16,
+    pub old_routes: OldRoutes,
     /// Holds the users, ACLs and quotas that the handler has read, so that its response can borrow from them.
     pub access: OnceLock<Arc<AccessSnapshot>>,
     /// The bytes that the connection must charge for the batches that the handler has decompressed.

@@ -11,16 +11,25 @@ use tokio::time::Instant;
 use walrus_partitions::Log;
 use walrus_partitions::partition::Partition;
 
+use super::old_routes::OldRoutes;
+
 /// The wait of one read request, shared by its partitions.
 #[derive(Clone, Copy)]
 pub struct LeaderWait {
     pub deadline: Instant,
+    pub old_routes: OldRoutes,
     has_other_partitions: bool,
 }
 
 impl LeaderWait {
-    pub fn new(timeout: Duration, partitions: usize) -> Self {
-        LeaderWait { deadline: Instant::now() + timeout, has_other_partitions: partitions > 1 }
+    pub fn new(timeout: Duration, partitions: usize, old_routes: OldRoutes) -> Self {
+        LeaderWait { deadline: Instant::now() + timeout, old_routes, has_other_partitions: partitions > 1 }
+    }
+
+    /// Returns true if this node asks the leader for the client. Without a lease, it may not know the leader or the
+    /// client's current permissions.
+    pub fn may_forward(self, log: &Log, partition: &Partition) -> bool {
+        self.old_routes.covers(log, partition) && log.context().lease.is_valid()
     }
 
     /// Returns true if the request must not wait for this partition any longer.

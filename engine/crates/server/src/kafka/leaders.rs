@@ -20,6 +20,7 @@ use walrus_partitions::Log;
 
 use super::messages::records::LeaderIdAndEpoch;
 use super::messages::topics::MetadataResponseBroker;
+use super::old_routes::OldRoutes;
 use super::wire::broker_id;
 
 /// The leader epoch that stands for none.
@@ -57,10 +58,12 @@ fn encode(id: PartitionId, epoch: Epoch) -> i32 {
 ///
 /// The previous leader often learns of a handover first. A client that it redirects can therefore arrive before this
 /// node knows that it is the new leader. Rejecting that client a second time would make it back off.
-pub(super) async fn catch_up(log: &Log) {
+pub async fn catch_up(log: &Log, old_routes: OldRoutes) {
     if log.context().lease.is_valid() {
+        // A client that may not cope with a rejection is better off waiting.
+        let limit = if old_routes == OldRoutes::Rejected { CATCH_UP_TIMEOUT } else { log.context().request_timeout() };
         // If catching up fails or times out, the caller rejects the request, and the client retries.
-        let _ = timeout(CATCH_UP_TIMEOUT, log.catch_up()).await;
+        let _ = timeout(limit, log.catch_up()).await;
     }
 }
 

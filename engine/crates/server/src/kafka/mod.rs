@@ -11,6 +11,7 @@
 pub mod api_versions;
 pub mod apis;
 pub mod authorize;
+pub mod clients;
 mod connection;
 pub mod errors;
 pub mod fetch;
@@ -19,6 +20,7 @@ pub mod leader_wait;
 pub mod leaders;
 pub mod lookup;
 pub mod messages;
+pub mod old_routes;
 mod produce;
 mod reauthentication;
 pub mod request;
@@ -34,6 +36,7 @@ use walrus_partitions::read::Isolation;
 
 pub(crate) use self::connection::Connection;
 pub use self::produce::decompress::Validator;
+pub(crate) use self::produce::receive::store_forwarded;
 pub(crate) use self::sasl::log_in;
 
 /// Returns the broker's name for a Kafka topic and partition index, or `None` if no such partition can exist.
@@ -49,10 +52,14 @@ pub fn internal_name(topic: &str, index: i32) -> Option<String> {
 /// Size of the smallest request: API key, API version and correlation id.
 const FRAME_BYTES_MIN: usize = 8;
 
-/// Returns the size limit of a request. It is generous because franz-go and Sarama send up to 100 MiB by default when
-/// they write to many partitions, and franz-go would retry a rejected request forever.
+/// Kafka's default for `socket.request.max.bytes`. franz-go and Sarama send that much when they write to many
+/// partitions, and franz-go would retry a rejected request forever.
+const FRAME_BYTES_ALLOWED: usize = 100 << 20;
+
+/// Returns the size limit of a request. It can exceed the memory, because a large `Produce` is handled in parts.
 pub(crate) fn frame_bytes_max(config: &Config) -> usize {
-    config.budgets.request_memory_bytes.min(config.socket_request_max_bytes.unwrap_or(usize::MAX))
+    let allowed = config.budgets.request_memory_bytes.max(FRAME_BYTES_ALLOWED);
+    allowed.min(config.socket_request_max_bytes.unwrap_or(usize::MAX))
 }
 
 /// Decodes the length prefix of a request. Returns `None` if the length is out of range.

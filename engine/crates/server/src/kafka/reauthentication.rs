@@ -11,7 +11,7 @@ use super::apis::Api;
 use super::connection::Connection;
 use super::errors::Code;
 use super::messages::sasl::{SaslAuthenticateRequest, SaslHandshakeRequest};
-use super::produce::forward::Redirect;
+use super::produce::redirect::Redirect;
 use super::request::{Header, Request};
 use super::sasl;
 use crate::connection::Close;

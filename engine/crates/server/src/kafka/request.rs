@@ -112,6 +112,10 @@ impl<'a> Request<'a> {
         self
     }
 
+    pub(super) fn body(self) -> Reader<'a> {
+        self.body
+    }
+
     /// Returns the number of array elements in the body.
     pub fn count_elements<T: Decode<'a>>(self) -> Result<usize, Malformed> {
         self.body.count_elements::<T>()

@@ -30,7 +30,7 @@ const MANY_ELEMENTS: usize = 2000;
 /// Array elements that a request may have for each partition, such as a topic, a partition, replicas or config names.
 const ELEMENTS_PER_PARTITION: usize = 16;
 
-/// Returns the maximum size of a request. The default, 32 MiB, leaves 671 bytes for each of 50,000 partitions.
+/// Returns the maximum size of a request, or of a `Produce` that is handled as a whole. The default, 32 MiB, leaves 671 bytes for each of 50,000 partitions.
 pub(super) fn bytes_max(config: &Config) -> usize {
     SMALL_BYTES.max(config.budgets.request_memory_bytes / 4)
 }

@@ -8,6 +8,7 @@ use walrus_security::sasl::{Logins, Mechanism, Step};
 
 use super::api_versions;
 use super::apis::Api;
+use super::clients::Abilities;
 use super::errors::Code;
 use super::messages::cluster::ApiVersionsResponse;
 use super::messages::sasl::{
@@ -71,12 +72,10 @@ async fn negotiate(client: &mut PendingClient<'_>) -> Option<Mechanism> {
         match request.header.api {
             Api::Versions => {
                 let header = request.header;
-                let response = api_versions::describe(
-                    &client.port.broker.context,
-                    header.version,
-                    request.client_id,
-                    &request.decode().ok()?,
-                );
+                let sent = request.decode().ok()?;
+                client.abilities = Abilities::reported_in(&sent);
+                let response =
+                    api_versions::describe(&client.port.broker.context, header.version, request.client_id, &sent);
                 let frame = encode(client, header, &response);
                 client.send(&frame).await?;
             }

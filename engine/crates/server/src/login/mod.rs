@@ -40,6 +40,7 @@ pub use self::port::{LoginThread, Port};
 pub(crate) use self::text::Credentials;
 use super::detect_protocol::Protocol;
 use super::kafka;
+use super::kafka::clients::Abilities;
 
 /// A client that may send requests. Only the login phase creates one, and a connection cannot be built without it.
 pub(crate) struct Admitted {
@@ -52,6 +53,7 @@ pub(crate) struct Admitted {
     pub bytes: Vec<u8>,
     /// When the first of `bytes` arrived.
     pub since: Instant,
+    pub abilities: Abilities,
 }
 
 /// What the login thread has found out about a client.
@@ -60,7 +62,7 @@ enum Identity {
     /// The listener takes no passwords, so only the TLS handshake has been read.
     Given(Principal),
     /// The client has proved its password, and may have sent `bytes` behind it.
-    Proven { admission: Admission, protocol: Protocol, bytes: Vec<u8> },
+    Proven { admission: Admission, protocol: Protocol, bytes: Vec<u8>, abilities: Abilities },
 }
 
 /// Runs the login phase. Returns `None` if the connection has ended in it.
@@ -80,9 +82,9 @@ pub(crate) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -
         Identity::Given(principal) => {
             admit_without_password(PendingClient::new(stream, host, &port), Some(principal), slot).await
         }
-        Identity::Proven { admission: Admission { session, mut seat }, protocol, bytes } => {
+        Identity::Proven { admission: Admission { session, mut seat }, protocol, bytes, abilities } => {
             seat.keep(slot);
-            Some(Admitted { stream, session, seat, port, protocol, bytes, since: Instant::now() })
+            Some(Admitted { stream, session, seat, port, protocol, bytes, since: Instant::now(), abilities })
         }
     }
 }
@@ -109,7 +111,8 @@ async fn identify(
             Protocol::Kafka => kafka::log_in(&mut client, &logins).await,
             Protocol::Text | Protocol::Lines => text::log_in(&mut client, protocol, &logins).await,
         }?;
-        Some((client.stream, Identity::Proven { admission, protocol, bytes: client.bytes }))
+        let PendingClient { stream, bytes, abilities, .. } = client;
+        Some((stream, Identity::Proven { admission, protocol, bytes, abilities }))
     };
 
     let (stream, identity) = tokio::select! {
@@ -191,6 +194,6 @@ async fn admit_without_password(
     };
 
     seat.keep(slot);
-    let PendingClient { stream, bytes, since, .. } = client;
-    Some(Admitted { stream, session, seat, port: Arc::clone(port), protocol, bytes, since })
+    let PendingClient { stream, bytes, since, abilities, .. } = client;
+    Some(Admitted { stream, session, seat, port: Arc::clone(port), protocol, bytes, since, abilities })
 }

@@ -21,6 +21,7 @@ use walrus_security::{Principal, Stream};
 use super::port::{Admission, Port, not_caught_up};
 use crate::connection::close_gracefully;
 use crate::detect_protocol::{Protocol, classify, is_tls};
+use crate::kafka::clients::Abilities;
 use crate::{kafka, text};
 
 /// Maximum size of the buffer, and so of a request before the login, unless the listener takes tokens.
@@ -41,6 +42,8 @@ pub(crate) struct PendingClient<'a> {
     /// When the first byte of `bytes` arrived. While there is none, it is when the wait for it began.
     pub(super) since: Instant,
     requests: usize,
+    /// What a Kafka client has reported before its login. It does not report that again afterwards.
+    pub abilities: Abilities,
 }
 
 /// The users that one login is checked against.
@@ -63,7 +66,15 @@ impl Attempt {
 
 impl<'a> PendingClient<'a> {
     pub(super) fn new(stream: Stream, host: IpAddr, port: &'a Arc<Port>) -> Self {
-        PendingClient { port, host, stream, bytes: Vec::new(), since: Instant::now(), requests: 0 }
+        PendingClient {
+            port,
+            host,
+            stream,
+            bytes: Vec::new(),
+            since: Instant::now(),
+            requests: 0,
+            abilities: Abilities::default(),
+        }
     }
 
     fn buffer_bytes(&self) -> usize {

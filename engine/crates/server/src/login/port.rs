@@ -193,10 +193,11 @@ impl Port {
         let owner = principal.as_ref().and_then(Principal::owner);
         let Some(connection) = broker.reserve_connection(principal.as_ref()) else {
             broker.counters.connections_rejected.fetch_add(1, Ordering::Relaxed);
-            if owner.is_some() {
-                let reason = "the user has too many connections; raise its max_connections, or --max-connections";
-                audit::login_failed(owner, host, reason);
-            }
+            let reason = match owner {
+                Some(_) => "the user has too many connections; raise its max_connections, or --max-connections",
+                None => "the node has too many connections; raise --max-connections",
+            };
+            audit::login_failed(owner, host, reason);
             return Err(BrokerError::new(ErrorKind::Overloaded, "too many connections"));
         };
         let seat = Seat { _connection: connection, slot: None };

@@ -8,25 +8,30 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use walrus_broker::forward::REPLY_TIMEOUT;
+use walrus_broker::forward::batches::{BatchOutcome, ForwardedBatch, ForwardedProduce, take_produce};
 use walrus_broker::forward::generations::Sender;
 use walrus_broker::forward::messages::{
-    BrokerRequest, ForwardedGroup, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written, take_group,
+    BrokerRequest, ForwardedGroup, PRODUCE, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written,
+    take_group,
 };
 use walrus_broker::{Broker, Origin, RequestOptions};
-use walrus_common::records::kafka::RecordBatch;
+use walrus_common::level::Level;
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_partitions::append::{Accepted, Blocked, NotReady, Payload};
 use walrus_partitions::partition::Partition;
-use walrus_peer::frame::read_frame;
+use walrus_peer::frame::{WORKING_FRAME, read_frame};
 use walrus_security::Stream;
 
-use crate::kafka::Validator;
+use crate::kafka::store_forwarded;
 
 /// How long this node waits to apply the metadata up to the sender's index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const _: () = assert!(CATCH_UP_TIMEOUT.as_millis() < REPLY_TIMEOUT.as_millis());
+
+/// Interval between the frames that keep the sender of a write waiting.
+const WORKING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A connection frees its buffer after a request larger than this. Only large `APPEND`s exceed it, and the connection
 /// may then be idle for days.
@@ -45,7 +50,8 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
             frame = read_frame(&mut stream, &mut input) => frame?,
         };
         let Some((kind, mut body)) = frame else { return Ok(()) };
-        let was_large = body.len() > KEPT_BYTES;
+        // Kafka batches arrive on many connections. If each kept its buffer, they would exceed the memory limit.
+        let frees_buffer = kind == PRODUCE || body.len() > KEPT_BYTES;
         let index = body.try_get_u64_le().map_err(io::Error::other)?;
 
         // Apply the metadata that the sender had seen, so that both agree on the partition's leader. After a timeout,
@@ -60,15 +66,33 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
         let mut reply = vec![0; PREFIX_BYTES];
         reply.put_u8(kind);
         match kind {
-            WRITE => store(broker, sender, &body, &mut reply).await.ok_or(io::ErrorKind::InvalidData)?,
+            WRITE => {
+                let stored = store(broker, sender, &body, &mut reply);
+                show_progress(broker, &mut stream, stored).await?.ok_or(io::ErrorKind::InvalidData)?;
+            }
+            PRODUCE => store_batches(broker, sender, &body, &mut reply).await.ok_or(io::ErrorKind::InvalidData)?,
             _ => handle_request(broker, body, &mut reply).await.ok_or(io::ErrorKind::InvalidData)?,
         }
         let length = (reply.len() - PREFIX_BYTES) as u32;
         reply[..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
         stream.send(&reply).await?;
 
-        if was_large && input.is_empty() {
+        if frees_buffer && input.is_empty() {
             input = BytesMut::new();
+        }
+    }
+}
+
+/// Awaits a write, and keeps its sender from timing out meanwhile. On a full link a commit can take any time, and only
+/// this node can tell whether it is making progress. If it is not, the watchdog fails the write.
+async fn show_progress<T>(broker: &Broker, stream: &mut Stream, write: impl Future<Output = T>) -> io::Result<T> {
+    let mut write = std::pin::pin!(write);
+    loop {
+        if let Ok(outcome) = tokio::time::timeout(WORKING_INTERVAL, &mut write).await {
+            return Ok(outcome);
+        }
+        if broker.context.metadata.level() >= Level::WORKING_FRAMES && broker.context.lease.is_valid() {
+            stream.send(&WORKING_FRAME).await?;
         }
     }
 }
@@ -115,8 +139,11 @@ async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &m
     let mut groups = Vec::new();
     while !body.is_empty() {
         let group = take_group(&mut body)?;
-        let batch = if group.is_batch { Some(batch_of(broker, &group).await?) } else { None };
-        groups.push(append(broker, sender, generation, &group, batch).await);
+        groups.push(if group.is_batch {
+            store_batch_of_level_6(broker, (sender, generation), &group).await?
+        } else {
+            append(broker, sender, generation, &group).await
+        });
     }
     // Start writing all groups before waiting for the first one.
     groups.iter().flat_map(|group| &group.accepted).for_each(|(_, accepted)| accepted.segment.start_writing());
@@ -126,27 +153,40 @@ async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &m
     Some(())
 }
 
-/// Returns the Kafka batch of a group, or `None` if it is malformed or has a producer id. The sender has already
-/// validated the batch. It is validated again because that also collects the facts about its records that the topic's
-/// rules are checked against.
-async fn batch_of<'a>(broker: &Broker, group: &ForwardedGroup<'a>) -> Option<RecordBatch<'a>> {
-    let [bytes] = group.records[..] else { return None };
-    let mut batch = RecordBatch::parse(bytes).ok().filter(|batch| batch.sequence.is_none())?;
-    if batch.is_compressed() {
-        Validator::default().validate(broker.log.decoders(), &mut batch).await.ok()?;
-    }
-    Some(batch)
+/// Stores the batches of a Kafka producer, and encodes their outcomes. Returns `None` if the frame is malformed.
+async fn store_batches(broker: &Broker, sender: &Sender, mut body: &[u8], reply: &mut Vec<u8>) -> Option<()> {
+    let generation = body.try_get_u64_le().ok()?;
+    let (produce, batches) = take_produce(body)?;
+    let outcomes = store_forwarded(broker, (sender, generation), &produce, &batches).await?;
+    serde_json::to_writer(reply, &outcomes).ok()
 }
 
-/// Appends as many records of a group as this node can accept, or its `batch`. It never waits for a leader change.
-#[cfg_attr(feature = "testing", visibility::make(pub))]
-async fn append(
-    broker: &Arc<Broker>,
-    sender: &Sender,
-    generation: u64,
+/// Stores a group that is one batch with `acks=0`. Its sender looks only at the remainder. Returns `None` if the batch
+/// is malformed.
+async fn store_batch_of_level_6(
+    broker: &Broker,
+    sender: (&Sender, u64),
     group: &ForwardedGroup<'_>,
-    batch: Option<RecordBatch<'_>>,
-) -> Appended {
+) -> Option<Appended> {
+    let [bytes] = group.records[..] else { return None };
+    let batch =
+        ForwardedBatch { partition: group.partition.to_owned(), at: group.at, is_behind: false, bytes: bytes.len() };
+    let produce =
+        ForwardedProduce { version: 0, acks_all: false, transactional_id: None, user: None, batches: vec![batch] };
+
+    let rest = match store_forwarded(broker, sender, &produce, &[bytes]).await?.pop()? {
+        BatchOutcome::Stored { .. } => Remainder::Nothing,
+        BatchOutcome::NotLeader => Remainder::NotLeader,
+        BatchOutcome::Rejected { code, .. } => {
+            Remainder::Rejected(BrokerError::new(ErrorKind::BadRequest, format!("Kafka error code {code}")))
+        }
+    };
+    Some(Appended { accepted: Vec::new(), rest })
+}
+
+/// Appends as many records of a group as this node can accept. It never waits for a leader change.
+#[cfg_attr(feature = "testing", visibility::make(pub))]
+async fn append(broker: &Arc<Broker>, sender: &Sender, generation: u64, group: &ForwardedGroup<'_>) -> Appended {
     let mut appended = Appended { accepted: Vec::new(), rest: Remainder::Nothing };
     let mut left = &group.records[..];
     while !left.is_empty() {
@@ -161,15 +201,14 @@ async fn append(
             let payload = Payload::Forwarded { at: group.at, records: left, take: group.take };
             // While the guard is held, no write of a newer generation from this sender can be appended.
             let current = sender.enter(generation);
-            current.ok_or(Blocked::NotReady(NotReady::OtherSegment)).and_then(|_current| match batch {
-                Some(batch) => broker.log.append_forwarded_batch(&partition, group.at, batch),
-                None => broker.log.append(&partition, payload),
-            })
+            current
+                .ok_or(Blocked::NotReady(NotReady::OtherSegment))
+                .and_then(|_current| broker.log.append(&partition, payload))
         };
 
         match taken {
             Ok(accepted) => {
-                left = if batch.is_some() { &[] } else { &left[accepted.count as usize..] };
+                left = &left[accepted.count as usize..];
                 broker.counters.add_records(accepted.count);
                 appended.accepted.push((partition, accepted));
             }

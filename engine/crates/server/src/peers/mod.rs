@@ -11,7 +11,8 @@ use tokio::io::AsyncReadExt;
 use tokio::task::JoinSet;
 use walrus_broker::status::Status;
 use walrus_broker::{Broker, share_groups};
-use walrus_partitions::{rpc, transactions};
+use walrus_common::types::NodeId;
+use walrus_partitions::{read, rpc, transactions};
 use walrus_peer::service::Purpose;
 use walrus_peer::{DataConnection, PeerListener};
 use walrus_security::Stream;
@@ -87,7 +88,7 @@ async fn serve(status: Arc<Status>, mut connection: DataConnection, number: u64)
             () = stopped => Ok(()),
         },
         Some(purpose) => tokio::select! {
-            ended = serve_log(broker, purpose, connection.stream, number) => ended,
+            ended = serve_log(broker, node, purpose, connection.stream, number) => ended,
             () = stopped => Ok(()),
         },
         None => Ok(()),
@@ -98,13 +99,22 @@ async fn serve(status: Arc<Status>, mut connection: DataConnection, number: u64)
     }
 }
 
-/// Serves a replication stream, replica requests or markers, which operate on segments and bypass the broker.
-async fn serve_log(broker: &Arc<Broker>, purpose: Purpose, stream: Stream, number: u64) -> io::Result<()> {
+/// Serves a replication stream, replica requests, markers or forwarded reads, which bypass the broker.
+async fn serve_log(
+    broker: &Arc<Broker>,
+    node: NodeId,
+    purpose: Purpose,
+    stream: Stream,
+    number: u64,
+) -> io::Result<()> {
     if purpose == Purpose::Call {
         return rpc::serve(&broker.log, stream).await;
     }
     if purpose == Purpose::Markers {
         return transactions::peers::serve(&broker.log, stream).await;
     }
-    broker.log.follow(stream, number).await
+    if purpose == Purpose::Reads {
+        return read::forward::serve(&broker.log, stream).await;
+    }
+    broker.log.follow(node, stream, number).await
 }

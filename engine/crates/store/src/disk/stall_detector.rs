@@ -9,9 +9,7 @@
 //! slot 0   ├a┤   ├── b ──────────────────────────────────▶     b has been in flight at least since check 2
 //! slot 1                   ├c┤  ├d┤                            slot 0 is not empty, so the slots do not switch
 //! ```
-//! A slow disk is not stalled: any completed operation counts as progress. Neither is a busy one. The kernel may submit
-//! the whole writeback backlog at once, and an fsync then waits behind it, so the timeout grows with the backlog.
-//! It also grows with the size of a synced write, which shows no progress until all of it is on the device.
+//! Any completed operation counts as progress. The Raft crate's `delays` module decides what a long wait means.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -20,14 +18,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use walrus_common::platform::clock::Instant;
 
-/// A disk is stalled if operations are in flight but none has completed for this long.
+/// A disk may be stalled if operations are in flight but none has completed for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_millis(1000);
-/// The timeout also includes the time to write the backlog at this speed, in bytes per millisecond. It is far below
-/// that of a typical device, which other processes may share.
-const BACKLOG_BYTES_PER_MS: u64 = 64 << 10;
-/// The same for the largest write in flight, at the speed of a slow device.
-const WRITE_BYTES_PER_MS: u64 = 16 << 10;
-const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Tracks one kind of operation on one disk.
 #[derive(Debug, Default)]
@@ -36,8 +28,8 @@ pub struct StallDetector {
     slot: AtomicUsize,
     begun: [AtomicU64; 2],
     ended: [AtomicU64; 2],
-    /// The size of the largest write that was declared in each slot since it was last empty.
-    largest_bytes: [AtomicU64; 2],
+    /// The total size of the declared writes that are in flight.
+    declared_bytes: AtomicU64,
     seen: Mutex<Seen>,
 }
 
@@ -47,8 +39,6 @@ struct Seen {
     /// When a check last switched slots or found that an operation had completed.
     moved: Instant,
     ended: u64,
-    /// The writeback backlog at that time. Later writes cannot be ahead of the operations in flight.
-    backlog_bytes: u64,
 }
 
 /// Counts an operation as in flight until it is dropped.
@@ -56,6 +46,7 @@ struct Seen {
 pub struct IoGuard {
     stall_detector: Arc<StallDetector>,
     slot: usize,
+    declared_bytes: u64,
 }
 
 impl StallDetector {
@@ -63,7 +54,12 @@ impl StallDetector {
     pub fn begin(self: &Arc<Self>) -> IoGuard {
         let slot = self.slot.load(Ordering::Relaxed);
         self.begun[slot].fetch_add(1, Ordering::Relaxed);
-        IoGuard { stall_detector: Arc::clone(self), slot }
+        IoGuard { stall_detector: Arc::clone(self), slot, declared_bytes: 0 }
+    }
+
+    /// Returns how many operations and steps have completed.
+    pub(crate) fn completed(&self) -> u64 {
+        self.ended.iter().map(|ended| ended.load(Ordering::Relaxed)).sum()
     }
 
     /// Records that a long operation has completed one of its steps.
@@ -71,29 +67,14 @@ impl StallDetector {
         drop(self.begin());
     }
 
-    /// Returns true if an operation has been in flight for [`STALL_TIMEOUT`], plus an allowance for the disk's
-    /// `backlog_bytes`, and none has completed in that time. Call it several times per second, because the polling
-    /// interval limits its precision.
-    pub fn is_stalled(&self, now: Instant, backlog_bytes: u64) -> bool {
-        let waited = self.time_without_progress(now);
-        let mut seen = self.seen.lock();
-        if waited.is_zero() {
-            seen.backlog_bytes = backlog_bytes;
-        }
-        let largest_bytes = self.largest_bytes.iter().map(|bytes| bytes.load(Ordering::Relaxed)).max().unwrap_or(0);
-        let allowance_ms = seen.backlog_bytes / BACKLOG_BYTES_PER_MS + largest_bytes / WRITE_BYTES_PER_MS;
-        let timeout = STALL_TIMEOUT + Duration::from_millis(allowance_ms);
-        waited >= timeout.min(STALL_TIMEOUT_MAX)
+    /// Returns the total size of the writes in flight that were [declared](IoGuard::declare_write).
+    pub(crate) fn declared_bytes(&self) -> u64 {
+        self.declared_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns how long the operations in flight have waited without progress. Call [`Self::is_stalled`] with the same
-    /// time first, because only that looks for progress.
-    pub fn longest_wait(&self, now: Instant) -> Duration {
-        now.since(self.seen.lock().moved)
-    }
-
-    /// Returns for how long operations have been in flight without any of them completing.
-    pub(crate) fn time_without_progress(&self, now: Instant) -> Duration {
+    /// Returns for how long operations have been in flight without any of them completing. Call it several times per
+    /// second, because the polling interval limits its precision.
+    pub fn time_without_progress(&self, now: Instant) -> Duration {
         let mut seen = self.seen.lock();
         let current = self.slot.load(Ordering::Relaxed);
         let other = 1 - current;
@@ -101,7 +82,6 @@ impl StallDetector {
         let ended = [0, 1].map(|slot| self.ended[slot].load(Ordering::Acquire));
         let is_empty = self.begun[other].load(Ordering::Relaxed) == ended[other];
         if is_empty {
-            self.largest_bytes[other].store(0, Ordering::Relaxed);
             self.slot.store(other, Ordering::Relaxed);
         }
         if is_empty || ended[0] + ended[1] != seen.ended {
@@ -113,14 +93,18 @@ impl StallDetector {
 }
 
 impl IoGuard {
-    /// Declares that the operation has to write `bytes` to the device, which extends the timeout.
-    pub fn declare_write(&self, bytes: usize) {
-        self.stall_detector.largest_bytes[self.slot].fetch_max(bytes as u64, Ordering::Relaxed);
+    /// Declares that the operation ends only once `bytes` are on the device.
+    pub fn declare_write(&mut self, bytes: usize) {
+        self.declared_bytes += bytes as u64;
+        self.stall_detector.declared_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
 impl Drop for IoGuard {
     fn drop(&mut self) {
+        if self.declared_bytes > 0 {
+            self.stall_detector.declared_bytes.fetch_sub(self.declared_bytes, Ordering::Relaxed);
+        }
         self.stall_detector.ended[self.slot].fetch_add(1, Ordering::Release);
     }
 }
@@ -135,9 +119,13 @@ mod tests {
         Instant(ms * 1_000_000)
     }
 
+    fn is_stalled(stall_detector: &StallDetector, ms: u64) -> bool {
+        stall_detector.time_without_progress(at(ms)) >= STALL_TIMEOUT
+    }
+
     /// Polls during `from..to`, in milliseconds, and returns the last result.
     fn poll(stall_detector: &StallDetector, from: u64, to: u64) -> bool {
-        (from..to).step_by(POLL_MS as usize).fold(false, |_, ms| stall_detector.is_stalled(at(ms), 0))
+        (from..to).step_by(POLL_MS as usize).fold(false, |_, ms| is_stalled(stall_detector, ms))
     }
 
     #[test]
@@ -147,11 +135,11 @@ mod tests {
         let hanging = stall_detector.begin();
         assert!(!poll(&stall_detector, 5000, 6000));
         assert!(poll(&stall_detector, 6000, 6000 + 2 * POLL_MS), "no operation has completed for a second");
-        assert_eq!(stall_detector.longest_wait(at(6100)), Duration::from_millis(1100));
+        assert_eq!(stall_detector.time_without_progress(at(6100)), Duration::from_millis(1100));
         let behind = stall_detector.begin();
         assert!(poll(&stall_detector, 6200, 9000));
         drop(hanging);
-        assert!(!stall_detector.is_stalled(at(9000), 0));
+        assert!(!is_stalled(&stall_detector, 9000));
         drop(behind);
         assert!(!poll(&stall_detector, 9100, 20_000));
     }
@@ -169,32 +157,6 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_may_wait_for_the_backlog_that_was_ahead_of_it() {
-        let stalled_after_ms = |ahead: u64, later: u64| {
-            let stall_detector = Arc::new(StallDetector::default());
-            let _waiting = stall_detector.begin();
-            let mut polls = (0..60_000).step_by(POLL_MS as usize);
-            polls.find(|ms| stall_detector.is_stalled(at(*ms), if *ms == 0 { ahead } else { later }))
-        };
-        assert_eq!(stalled_after_ms(0, 1 << 30), Some(1_000));
-        assert_eq!(stalled_after_ms(125 << 20, 0), Some(3_000));
-        assert_eq!(stalled_after_ms(8 << 30, 8 << 30), Some(10_000));
-    }
-
-    #[test]
-    fn a_large_write_extends_the_timeout_until_it_ends() {
-        let stall_detector = Arc::new(StallDetector::default());
-        let large = stall_detector.begin();
-        large.declare_write(32 << 20);
-        assert!(!poll(&stall_detector, 0, 3000));
-        assert!(poll(&stall_detector, 3000, 3200));
-        drop(large);
-        assert!(!poll(&stall_detector, 3200, 4000));
-        let _small = stall_detector.begin();
-        assert!(poll(&stall_detector, 4000, 5200));
-    }
-
-    #[test]
     fn a_continuously_busy_disk_is_not_stalled() {
         let stall_detector = Arc::new(StallDetector::default());
         let mut in_flight_writes = stall_detector.begin();
@@ -202,7 +164,7 @@ mod tests {
             // There is never a moment without an operation.
             in_flight_writes = std::mem::replace(&mut in_flight_writes, stall_detector.begin());
             drop(std::mem::replace(&mut in_flight_writes, stall_detector.begin()));
-            assert!(!stall_detector.is_stalled(at(ms), 0));
+            assert!(!is_stalled(&stall_detector, ms));
         }
     }
 }

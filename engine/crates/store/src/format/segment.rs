@@ -345,6 +345,6 @@ impl Footer {
         if crc.finish() != u32_at(footer, 8) {
             return Err(FormatError::Checksum);
         }
-        Ok(index.chunks_exact(INDEX_ENTRY_BYTES).map(|entry| (u64_at(entry, 0), u64_at(entry, 8))).collect())
+        Ok(index.as_chunks::<INDEX_ENTRY_BYTES>().0.iter().map(|entry| (u64_at(entry, 0), u64_at(entry, 8))).collect())
     }
 }

@@ -128,7 +128,7 @@ impl StoppedStore {
         let path = self.dir.join("fences");
         // The consistency check reports a file that is missing or unreadable.
         let bytes = fs::read(&path).unwrap_or_default();
-        for (index, slot) in bytes.chunks_exact(FenceEntry::BYTES).enumerate() {
+        for (index, slot) in bytes.as_chunks::<{ FenceEntry::BYTES }>().0.iter().enumerate() {
             if slot.iter().any(|byte| *byte != 0) && FenceEntry::decode(slot).is_err() {
                 findings
                     .push(Finding::damage(&path, "a fence entry is corrupt").at((index * FenceEntry::BYTES) as u64));

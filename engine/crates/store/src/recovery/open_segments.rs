@@ -204,7 +204,7 @@ fn decode(bytes: &[u8], journal_id: u64) -> Option<BTreeMap<SegmentUid, Entry>> 
         let uid = SegmentUid { partition_id, number: rest.try_get_u64_le().ok()? };
         let version = FileVersion { length: rest.try_get_u64_le().ok()?, modified_ns: rest.try_get_i64_le().ok()? };
         let block_bytes = rest.try_get_u64_le().ok()?;
-        let index = take_sized(&mut rest)?.chunks_exact(INDEX_ENTRY_BYTES);
+        let index = take_sized(&mut rest)?.as_chunks::<INDEX_ENTRY_BYTES>().0.iter().map(<[u8; _]>::as_slice);
         let index =
             SparseIndex::from_entries(index.map(|mut entry| (entry.get_u64_le(), entry.get_u64_le())).collect());
         let summary = Summary::decode(take_sized(&mut rest)?)?;

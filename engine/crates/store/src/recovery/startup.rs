@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 
+use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::fd_limit;
 use walrus_common::types::{Durability, SegmentUid};
@@ -69,7 +70,7 @@ impl Start {
 
         let journal_path = config.data_dir.join("journal");
         // Skip the journal after a clean shutdown. It is not needed, and its rarely written sectors may be unreadable.
-        let mut replayed = if identity.ended_cleanly() {
+        let mut replayed = if identity.ended_cleanly() || injected_bugs::is_on(Bug::JournalNotReplayed) {
             journal_replay::Replayed::default()
         } else {
             journal_replay::replay(&journal_path, identity.journal_id(), &files, &**disk)?

@@ -135,8 +135,8 @@ pub(super) fn fill(segment: &Segment, records: u64) {
 }
 
 /// Appends until the segment is throttled, and returns the number of records.
-fn fill_allowance(segment: &Segment, role: Role) -> usize {
-    (0..100).take_while(|_| !segment.is_throttled(role)).map(|_| fill(segment, 1)).count()
+fn fill_allowance(segment: &Segment) -> usize {
+    (0..100).take_while(|_| !segment.is_throttled()).map(|_| fill(segment, 1)).count()
 }
 
 #[test]
@@ -238,29 +238,30 @@ fn a_deleted_segment_leaves_the_backlog() {
 #[tokio::test(start_paused = true)]
 async fn only_heavy_writers_wait_at_the_limit_and_they_get_equal_shares() {
     let mut fixture = Fixture::new(16 * MIB);
-    let [heavy, other, follower, quiet] = [1, 2, 3, 4].map(|partition| fixture.segment(partition, 0));
+    let [heavy, other, quiet] = [1, 2, 3].map(|partition| fixture.segment(partition, 0));
     let share = ALLOWANCE_BYTES as usize / RECORD.len();
     fill(&heavy, 12 * PER_MIB);
-    assert_eq!(fill_allowance(&heavy, Role::Leader), 4 * PER_MIB as usize + share, "full speed up to the limit");
-    assert_eq!(fill_allowance(&other, Role::Leader), share);
+    assert_eq!(fill_allowance(&heavy), 4 * PER_MIB as usize + share, "full speed up to the limit");
+    assert_eq!(fill_allowance(&other), share);
     for index in 0..100 {
-        assert!(!quiet.is_throttled(Role::Leader));
+        assert!(!quiet.is_throttled());
         append_durably(&quiet, index..index + 1);
     }
     // Without any writeback, writers continue slowly until the backlog is a sixteenth above the limit.
     fixture.store.wait_for_writeback().await;
-    assert_eq!([&heavy, &other].map(|segment| fill_allowance(segment, Role::Leader)), [share; 2]);
-    assert_eq!(fill_allowance(&follower, Role::Follower), 8 * share);
+    assert_eq!([&heavy, &other].map(fill_allowance), [share; 2]);
+    // Each of these gets one allowance, which takes the backlog past that.
+    (4..10).for_each(|partition| assert_eq!(fill_allowance(&fixture.segment(partition, 0)), share));
     fixture.store.wait_for_writeback().await;
-    assert!(heavy.is_throttled(Role::Leader) && follower.is_throttled(Role::Follower));
-    assert!(!quiet.is_throttled(Role::Leader));
+    assert!(heavy.is_throttled() && other.is_throttled());
+    assert!(!quiet.is_throttled());
 
     let store = fixture.store.clone();
     let (began, mut waiting) = (Instant::now(), std::pin::pin!(store.wait_for_writeback()));
     assert!(std::future::poll_fn(|cx| std::task::Poll::Ready(waiting.as_mut().poll(cx).is_pending())).await);
     fixture.pass(0);
     waiting.await;
-    assert!(began.elapsed().is_zero() && !heavy.is_throttled(Role::Leader), "writeback did not wait for its round");
+    assert!(began.elapsed().is_zero() && !heavy.is_throttled(), "writeback did not wait for its round");
     assert_eq!(fixture.mark(&quiet).index, 0, "only large backlogs are urgent");
 }
 
@@ -269,10 +270,10 @@ async fn a_large_append_at_the_limit_is_paid_off_before_the_next_one() {
     let fixture = Fixture::new(32 * MIB);
     let segment = fixture.segment(1, 0);
     fill(&segment, 32 * PER_MIB);
-    assert!(!segment.is_throttled(Role::Leader));
+    assert!(!segment.is_throttled());
     fill(&segment, PER_MIB / 2);
     let began = Instant::now();
-    while segment.is_throttled(Role::Leader) {
+    while segment.is_throttled() {
         fixture.store.wait_for_writeback().await;
     }
     assert_eq!(began.elapsed().as_millis(), 4 * 50, "the append used four allowances");
@@ -281,7 +282,8 @@ async fn a_large_append_at_the_limit_is_paid_off_before_the_next_one() {
 #[test]
 fn stalled_writeback_is_a_stalled_disk_only_once_writers_wait_for_it() {
     let fixture = Fixture::new(MIB);
-    let is_stalled_at = |second: u64| fixture.store.health().is_stalled(clock::Instant(second * 1_000_000_000));
+    let health = fixture.store.health();
+    let is_stalled_at = |second: u64| !health.time_without_progress(clock::Instant(second * 1_000_000_000)).is_zero();
     let segment = fixture.segment(1, 1);
     let step = fixture.store.running.shared.throttle.begin_writeback();
     assert!(!(0..10).any(is_stalled_at));
@@ -314,11 +316,14 @@ fn a_synced_segment_is_written_back_in_steps_before_its_fsync() {
 }
 
 #[test]
-fn a_large_synced_write_has_time_to_reach_a_slow_device() {
+fn a_synced_write_counts_as_unwritten_while_it_is_in_flight() {
     let fixture = Fixture::new(1 << 30);
     let segment = fixture.store.create(spec(1, Durability::Synced));
     segment.append_blocking(&[&vec![7; 16 << 20]], SplitPolicy::AllOrNone).unwrap();
-    let _write = write::group_commit::prepare(Arc::clone(segment.inner())).unwrap();
-    let is_stalled_at = |ms: u64| fixture.store.health().is_stalled(clock::Instant(ms * 1_000_000));
-    assert_eq!([0, 100, 1900, 2200].map(is_stalled_at), [false, false, false, true]);
+    let write = write::group_commit::prepare(Arc::clone(segment.inner())).unwrap();
+    assert_eq!(fixture.store.health().unwritten_bytes() / MIB, 16);
+
+    let result = write.run();
+    write::group_commit::complete(write, result);
+    assert_eq!(fixture.store.health().unwritten_bytes(), 0);
 }

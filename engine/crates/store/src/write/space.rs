@@ -6,8 +6,8 @@
 //! *Invariant:* preallocation does not keep writes blocked. A write that finds no space first takes back what other
 //! segments have preallocated, and so does the trial that unblocks a full disk.
 //!
-//! *Invariant:* only compaction's outputs are allocated from the reserve. A pass writes its output before it deletes
-//! its inputs, so without a reserve it could never free a disk that producers have filled.
+//! *Invariant:* the reserve is only for what empties a disk that producers have filled. A pass of compaction writes its
+//! output before it deletes its inputs, and a consumer group writes to its coordinator's log before it can read a backlog.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,18 +16,18 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use walrus_common::types::{Pressure, SegmentUid};
+use walrus_common::disk_space::DiskSpace;
+use walrus_common::types::SegmentUid;
 
-use crate::disk::segment_files::{self, Volume};
+use crate::disk::segment_files;
 use crate::segment::Inner;
 use crate::segment::state::FooterState;
 use crate::{Shared, Store};
 
-/// The reserve is this fraction of the file system, up to the default size of a segment.
-const RESERVE_SHARE: u64 = 20;
-const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Minimum number of tracked segments at which the sealed ones are swept out.
 const SWEEP_MIN: usize = 64;
+/// The coordinators leave this fraction of the reserve to compaction and to the metadata.
+const LAST_RESERVE_SHARE: u64 = 4;
 
 /// The segments whose files may hold space that they have not written yet.
 #[derive(Debug, Default)]
@@ -66,21 +66,12 @@ struct Preallocated {
     sweep_at: usize,
 }
 
-/// Returns the size of the reserve on a file system of `total_bytes`.
-fn reserve_bytes(total_bytes: u64) -> u64 {
-    (total_bytes / RESERVE_SHARE).min(RESERVE_BYTES_MAX)
-}
-
-/// Returns the pressure from a lack of space. It rises from 0 to 100 while the free space falls from four times the
-/// reserve to twice the reserve, so that a hot partition has left before a write fails.
-fn pressure(free_bytes: u64, total_bytes: u64) -> Pressure {
-    let reserve = reserve_bytes(total_bytes);
-    // The simulation keeps its files on a real file system, whose free space would make no two runs alike.
-    let missing_bytes = if cfg!(feature = "sim") { 0 } else { (4 * reserve).saturating_sub(free_bytes) };
-    Pressure::of(missing_bytes, 2 * reserve)
-}
-
 impl Store {
+    /// Returns the size and the free space of the segments' file system, if they are known.
+    pub fn disk_space(&self) -> Option<DiskSpace> {
+        self.running.shared.space.volume(&self.running.shared)
+    }
+
     /// Returns the size of the segments' file system in bytes, if it is known.
     pub fn total_bytes(&self) -> Option<u64> {
         segment_files::volume(self.running.shared.files.dir()).map(|volume| volume.total_bytes)
@@ -91,9 +82,9 @@ impl Store {
         segment_files::volume(self.running.shared.files.dir()).map_or(0, |volume| volume.free_bytes)
     }
 
-    /// Returns the free bytes that are kept for compaction. Other segments find the disk full when only these remain.
+    /// Returns the free bytes that are kept for compaction and the coordinators. Producers cannot use them.
     pub fn reserve_bytes(&self) -> u64 {
-        self.total_bytes().map_or(0, reserve_bytes)
+        self.disk_space().map_or(0, DiskSpace::reserve_bytes)
     }
 
     /// Returns the free bytes that records may use, or `u64::MAX` if unknown.
@@ -107,21 +98,34 @@ impl Space {
     /// updates the pressure.
     pub(crate) fn available(&self, shared: &Shared) -> u64 {
         let Some(volume) = self.volume(shared) else { return u64::MAX };
-        shared.health.set_space_pressure(pressure(volume.free_bytes, volume.total_bytes));
+        // The simulation keeps its files on a real file system, whose free space would make no two runs alike.
+        if !cfg!(feature = "sim") {
+            shared.health.set_space_pressure(volume.pressure());
+        }
         // What the outputs have taken counts as part of the reserve. Otherwise a pass would block the producers of a
         // disk that still has space for them.
-        volume.free_bytes.saturating_sub(reserve_bytes(volume.total_bytes).saturating_sub(self.output_bytes()))
+        volume.free_bytes.saturating_sub(volume.reserve_bytes().saturating_sub(self.output_bytes()))
     }
 
-    /// Like [`Space::available`], but includes the reserve if the segment is an output of compaction.
+    /// Like [`Space::available`], for the partitions to which [the reserve is open](crate::Health::open_reserve_to).
+    pub(crate) fn available_with_reserve(&self, shared: &Shared) -> u64 {
+        let kept_bytes = |volume: DiskSpace| volume.reserve_bytes() / LAST_RESERVE_SHARE;
+        self.volume(shared).map_or(u64::MAX, |volume| volume.free_bytes.saturating_sub(kept_bytes(volume)))
+    }
+
+    /// Returns the free bytes that this segment may use. An output of compaction may use all.
     pub(crate) fn available_to(&self, segment: &Inner) -> u64 {
-        if segment.spec.uid.rewrite() == 0 {
-            return self.available(&segment.shared);
+        let (shared, uid) = (&segment.shared, segment.spec.uid);
+        if uid.rewrite() > 0 {
+            self.volume(shared).map_or(u64::MAX, |volume| volume.free_bytes)
+        } else if shared.health.may_use_reserve(uid.partition_id) {
+            self.available_with_reserve(shared)
+        } else {
+            self.available(shared)
         }
-        self.volume(&segment.shared).map_or(u64::MAX, |volume| volume.free_bytes)
     }
 
-    fn volume(&self, shared: &Shared) -> Option<Volume> {
+    fn volume(&self, shared: &Shared) -> Option<DiskSpace> {
         let mut volume = segment_files::volume(shared.files.dir())?;
         if let Some(unreported) = &mut *self.unreported.lock() {
             volume.free_bytes = unreported.free_bytes(volume.free_bytes, shared.throttle.backlog_bytes());
@@ -229,10 +233,5 @@ mod tests {
         assert_eq!([free(1000, 0), free(900, 5)], [Some(890), Some(895)]);
         space.record_reservation(&file, 0, 0);
         assert_eq!(free(900, 5), None, "the file system counts what it has allocated");
-    }
-
-    #[test]
-    fn the_reserve_is_a_twentieth_of_the_disk_up_to_one_gibibyte() {
-        assert_eq!([200 << 20, 20 << 30, 4 << 40].map(reserve_bytes), [10 << 20, 1 << 30, 1 << 30]);
     }
 }

@@ -73,8 +73,8 @@ impl Cluster {
 
     /// Sets up nodes on `network` without starting them.
     pub fn prepare_on(network: &Network, count: u64, flags: &[&str]) -> Self {
-        let mut cluster = Self::prepare(count, flags, |id| network.host(id));
-        cluster.nodes.iter_mut().for_each(|node| node.namespace = Some(network.namespace(node.id)));
+        let mut cluster = Self::prepare(count, flags, |id| network.link(id).address().to_string());
+        cluster.nodes.iter_mut().for_each(|node| node.link_prefix = network.link(node.id).command_prefix());
         cluster
     }
 
@@ -239,7 +239,7 @@ impl Cluster {
 
     /// Returns the voters as node `asked` sees them, or nothing if it does not respond or they are changing.
     pub fn voters(&self, asked: u64) -> Vec<u64> {
-        self.node(asked).metrics().as_ref().map(voters_of).unwrap_or_default()
+        self.node(asked).metrics().as_ref().map_or_default(voters_of)
     }
 
     /// Returns the Raft leader once a majority of nodes agrees on it.
@@ -411,7 +411,7 @@ fn is_complete(metrics: &Value, members: &[u64]) -> bool {
 fn voters_of(metrics: &Value) -> Vec<u64> {
     let configs = &metrics["membership_config"]["membership"]["configs"];
     let Some([config]) = configs.as_array().map(Vec::as_slice) else { return Vec::new() };
-    let ids = config.as_array().map(Vec::as_slice).unwrap_or_default();
+    let ids = config.as_array().map_or_default(Vec::as_slice);
     let mut voters: Vec<u64> = ids.iter().filter_map(|id| Some(id.as_u64()? & NODE_ID_MASK)).collect();
     voters.sort_unstable();
     voters

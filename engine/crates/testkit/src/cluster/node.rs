@@ -1,5 +1,6 @@
 //! A `walrus` process that can be killed, paused, stopped and restarted.
 
+use std::ffi::OsStr;
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
 use std::path::PathBuf;
@@ -28,8 +29,8 @@ pub struct Node {
     pub id: u64,
     /// The node's IP address.
     pub host: String,
-    /// The node's network namespace, if it has its own.
-    pub namespace: Option<String>,
+    /// The words that run a command in the node's network namespace. Empty unless it has its own.
+    pub(super) link_prefix: Vec<String>,
     /// False before the node has joined and after it has been decommissioned.
     pub is_member: bool,
     // Declared before `machine`, so that the process is killed before its disk is unmounted.
@@ -41,6 +42,8 @@ pub struct Node {
     pub security_dir: Option<PathBuf>,
     /// The broker binary for the next start.
     pub binary: PathBuf,
+    /// The words that precede the binary in the next start's command. They must keep its process id.
+    pub wrapper: Vec<String>,
     /// Flags for the next start.
     pub flags: Vec<String>,
     /// Environment variables for the next start.
@@ -58,7 +61,8 @@ impl Node {
         Node {
             id,
             host,
-            namespace: None,
+            link_prefix: Vec::new(),
+            wrapper: Vec::new(),
             is_member: true,
             process: None,
             machine: None,
@@ -118,14 +122,10 @@ impl Node {
     pub fn start(&mut self, join: &[String]) {
         assert!(self.process.is_none(), "node {} is already running", self.id);
         let log = OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a log file");
-        let mut command = match &self.namespace {
-            None => Command::new(&self.binary),
-            Some(namespace) => {
-                let mut command = Command::new("ip");
-                command.args(["netns", "exec", namespace]).arg(&self.binary);
-                command
-            }
-        };
+        let wrappers = self.wrapper.iter().chain(&self.link_prefix);
+        let mut words = wrappers.map(OsStr::new).chain([self.binary.as_os_str()]);
+        let mut command = Command::new(words.next().expect("the binary is among them"));
+        command.args(words);
         command.args(["--node-id", &self.id.to_string(), "--data-dir"]).arg(self.data_dir());
         command.args(self.client_flags());
         command.args(["--raft-host", &self.host, "--raft-port", &PEER_PORT.to_string()]);
@@ -162,6 +162,13 @@ impl Node {
         assert!(ended.is_none(), "node {id} exited unexpectedly: {ended:?}");
     }
 
+    /// Returns the exit status if the process has exited. The node can then be started again.
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
+        let status = self.process.as_mut()?.try_wait()?;
+        self.process = None;
+        Some(status)
+    }
+
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         self.begin_kill();
@@ -183,10 +190,8 @@ impl Node {
     /// Waits for the process to exit. Panics on timeout.
     pub fn wait_for_exit(&mut self) -> ExitStatus {
         let what = format!("node {} exits", self.id);
-        let process = self.process.as_mut().expect("it runs");
-        let status = eventually(&what, || process.try_wait());
-        self.process = None;
-        status
+        assert!(self.is_running(), "node {} does not run", self.id);
+        eventually(&what, || self.try_wait())
     }
 
     /// Sends SIGTERM without waiting.

@@ -9,7 +9,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use kafka_protocol::messages::create_acls_request::AclCreation;
-use kafka_protocol::messages::{CreateAclsRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
+use kafka_protocol::messages::{ApiVersionsRequest, CreateAclsRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
 use kafka_protocol::protocol::{Request, StrBytes};
 use parking_lot::Mutex;
 use walrus_client::{ClientConfig, Login};
@@ -19,7 +19,7 @@ use walrus_security::tls::{
 };
 
 use super::{Cluster, Node};
-use crate::frames::call;
+use crate::frames::{API_VERSIONS_VERSION, call};
 use crate::secure::{ADMIN_PASSWORD, SecurityFiles};
 use crate::text::frame;
 use crate::{WAIT_TIMEOUT, eventually};
@@ -94,7 +94,7 @@ impl Node {
             None => &["--client-host", &self.host, "--client-port", address.rsplit_once(':').expect("a port").1],
         };
         // Only the addresses in a namespace are beyond loopback.
-        let insecure = (self.namespace.is_some() && self.security_dir.is_none()).then_some(&"--insecure");
+        let insecure = (!self.link_prefix.is_empty() && self.security_dir.is_none()).then_some(&"--insecure");
         flags.iter().chain(insecure).map(|flag| (*flag).to_owned()).collect()
     }
 
@@ -128,8 +128,17 @@ impl Node {
     /// # Errors
     /// The same.
     pub fn connect_as_admin(&self) -> io::Result<ClientStream> {
+        self.connect_as_admin_reporting(&ApiVersionsRequest::default())
+    }
+
+    /// Like [`Node::connect_as_admin`], for a client that reports this software before its login.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn connect_as_admin_reporting(&self, software: &ApiVersionsRequest) -> io::Result<ClientStream> {
         let address = format!("{}:{SECURE_PORT}", self.host);
         let mut stream = connect(&address, WAIT_TIMEOUT, tls_of(&self.host), &self.host)?;
+        call(&mut stream, software, API_VERSIONS_VERSION)?;
         call(&mut stream, &SaslHandshakeRequest::default().with_mechanism(StrBytes::from_static_str("PLAIN")), 1)?;
         let login = SaslAuthenticateRequest::default().with_auth_bytes(format!("\0admin\0{ADMIN_PASSWORD}").into());
         assert_eq!(call(&mut stream, &login, 1)?.error_code, 0, "admin cannot log in");

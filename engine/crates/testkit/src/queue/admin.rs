@@ -47,13 +47,19 @@ impl<E: Environment> Queue<E> {
 
         let lock_ms = self.history().lock_duration.as_millis().to_string();
         let limit = DELIVERY_LIMIT.to_string();
+        // Without the extensions, there is no backoff, and a dead letter is empty by default.
+        let backoff_or_copies = if self.environment.has_group_extensions() {
+            ("share.redelivery.backoff.ms", self.environment.one_of(&["0", "30"]))
+        } else {
+            ("errors.deadletterqueue.copy.record.enable", "true")
+        };
         let settings = [
             ("share.auto.offset.reset", "earliest"),
             ("share.isolation.level", "read_committed"),
             ("share.record.lock.duration.ms", &lock_ms),
             ("share.delivery.count.limit", &limit),
             ("share.partition.max.record.locks", "100"),
-            ("share.redelivery.backoff.ms", self.environment.one_of(&["0", "30"])),
+            backoff_or_copies,
             ("errors.deadletterqueue.topic.name", &dead_letters),
         ];
         for (setting, value) in settings {
@@ -130,7 +136,11 @@ impl<E: Environment> Queue<E> {
         header("group").filter(|group| *group == self.group.as_str())?;
         let place =
             self.place(header("topic")?, header("partition")?.parse().ok()?, header("offset")?.parse().ok()?)?;
-        Some(DeadLetter { place, write: write_of(record), count: header("delivery.count")?.parse().ok()? })
+        let count = header("delivery.count")?.parse().ok()?;
+        let is_bare_tombstone = record.value.is_none() && !self.environment.has_group_extensions();
+        let tombstone_key =
+            if is_bare_tombstone { str::from_utf8(record.key.as_ref()?).ok()?.parse().ok() } else { None };
+        Some(DeadLetter { place, write: write_of(record), tombstone_key, count })
     }
 
     fn place(&self, topic: &str, index: i32, offset: i64) -> Option<Place> {

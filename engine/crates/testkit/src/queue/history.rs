@@ -82,6 +82,8 @@ pub struct DeadLetter {
     pub place: Place,
     /// `None` unless the key, the value and the producer's headers are those of a write.
     pub write: Option<usize>,
+    /// The key of a letter without a value, if the nodes copy no headers. Only a header names a tombstone's write.
+    pub tombstone_key: Option<u32>,
     pub count: i16,
 }
 

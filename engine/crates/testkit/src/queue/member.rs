@@ -20,8 +20,10 @@ use crate::history::Nanos;
 use crate::route::{RETRIABLE_ERRORS, Route, Target};
 use crate::transactions::records::{decode_all, write_of};
 
-/// The version of all three APIs. It cannot renew a lock, which takes version 2 of `ShareFetch` or `ShareAcknowledge`.
+/// The version of `ShareGroupHeartbeat` and `ShareAcknowledge`.
 const VERSION: i16 = 1;
+/// The first version of `ShareFetch` that has an acquire mode.
+const FETCH_VERSION: i16 = 2;
 /// The epoch that closes a share session, or leaves the group.
 const FINAL_EPOCH: i32 = -1;
 const WAIT_MS: i32 = 100;
@@ -69,7 +71,7 @@ impl<'a, E: Environment> Member<'a, E> {
         }
     }
 
-    /// Joins the group or stays in it. The assignment is ignored, because in a small group it has every partition.
+    /// Joins the group or stays in it. The assignment is ignored, because a member may fetch any partition.
     pub async fn heartbeat(&mut self) -> Option<()> {
         let request = ShareGroupHeartbeatRequest::default()
             .with_group_id(self.queue.group.clone().into())
@@ -134,6 +136,8 @@ impl<'a, E: Environment> Member<'a, E> {
         let mut request = ShareFetchRequest::default()
             .with_group_id(Some(self.queue.group.clone().into()))
             .with_member_id(Some(self.name()))
+            // Half of the members have a record limit, and the others get whole batches.
+            .with_share_acquire_mode(i8::from(self.id.is_multiple_of(2)))
             .with_max_wait_ms(WAIT_MS)
             .with_min_bytes(1);
         for topic in &self.topics {
@@ -164,7 +168,7 @@ impl<'a, E: Environment> Member<'a, E> {
         };
         let request = request.with_share_session_epoch(session.epoch);
         let sent_at = self.record_sent(actions);
-        let response = environment.request(&mut session.stream, &request, VERSION).await?;
+        let response = environment.request(&mut session.stream, &request, FETCH_VERSION).await?;
         self.check("ShareFetch", response.error_code)?;
         let mut deliveries = Vec::new();
         for topic in &response.responses {

@@ -103,7 +103,7 @@ impl<'a, E: Environment> Consumer<'a, E> {
         }
         let code_of =
             |it: &FetchResponse| it.responses.first().map_or(it.error_code, |topic| topic.partitions[0].error_code);
-        // This version has no referrals, so every answer is the leader's, as the checker assumes.
+        // No follower serves this version, so every answer is the leader's, also at an old route. The checker assumes that.
         let mut response = self.leader.try_call(&request, 10, code_of).await?;
         let fetched = match response.responses.pop() {
             Some(mut topic) => topic.partitions.remove(0),

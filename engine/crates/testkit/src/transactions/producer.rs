@@ -198,7 +198,7 @@ impl<E: Environment> Producer<'_, E> {
         let offered = self.coordinator.call(&ApiVersionsRequest::default(), 3, |it| it.error_code).await?.response;
         let has_two = offered.finalized_features.iter().any(|feature| &*feature.name == "transaction.version");
         self.writer.version = if has_two && self.clients.environment.one_in(2) { Version::Two } else { Version::One };
-        let mut claimed = Some(self.writer.identity).filter(|_| self.clients.environment.one_in(2));
+        let mut claimed = self.clients.environment.one_in(2).then_some(self.writer.identity);
         loop {
             let request = InitProducerIdRequest::default()
                 .with_transactional_id(Some(id_name(self.id).into()))

@@ -25,7 +25,8 @@ pub(super) async fn roam<E: Environment>(clients: &Clients<E>) {
     let environment = &clients.environment;
     while !environment.is_stopped() {
         environment.pause(5, 30).await;
-        let Some((mut node, mut stream)) = environment.connect_to_any().await else { continue };
+        let mut node = environment.one_of(&environment.nodes());
+        let Some(mut stream) = environment.connect_as_any_client(node).await else { continue };
         let rack = rack_of(if environment.one_in(3) { environment.one_of(&environment.nodes()) } else { node });
         let partition = environment.below(clients.partitions.len() as u64) as usize;
         let mut from = environment.below(clients.history().acked_end(partition) + 1);
@@ -34,7 +35,10 @@ pub(super) async fn roam<E: Environment>(clients: &Clients<E>) {
                 from = clients.history().acked_end(partition);
             }
             let max_bytes = environment.one_of(&[1, 1 << 20]);
-            let request = frame(&request(&clients.partitions[partition], from, max_bytes, &rack), VERSION, 1);
+            // These segments are so small that only a consumer without long polls is referred to their holders.
+            let wait_ms = environment.one_of(&[0, 20]);
+            let request = request(&clients.partitions[partition], from, max_bytes, &rack).with_max_wait_ms(wait_ms);
+            let request = frame(&request, VERSION, 1);
             let sent_at = environment.now();
             let Ok(mut body) = environment.call(&mut stream, &request, u32::from_be_bytes).await else { break };
             ResponseHeader::decode(&mut body, 0).expect("a response header");
@@ -47,7 +51,7 @@ pub(super) async fn roam<E: Environment>(clients: &Clients<E>) {
                 break;
             }
             if let Ok(follower) = u64::try_from(fetched.preferred_read_replica.0) {
-                let Ok(connected) = environment.connect(follower).await else { break };
+                let Some(connected) = environment.connect_as_any_client(follower).await else { break };
                 (node, stream) = (follower, connected);
                 continue;
             }
@@ -78,7 +82,6 @@ fn request(partition: &str, from: u64, max_bytes: i32, rack: &str) -> FetchReque
         .with_partition_max_bytes(max_bytes);
     FetchRequest::default()
         .with_isolation_level(1)
-        .with_max_wait_ms(20)
         .with_min_bytes(1)
         .with_rack_id(StrBytes::from_string(rack.to_owned()))
         .with_topics(vec![FetchTopic::default().with_topic(name(topic)).with_partitions(vec![wanted])])

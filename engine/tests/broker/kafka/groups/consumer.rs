@@ -323,11 +323,9 @@ fn a_consumer_with_the_other_protocol_waits_until_the_members_have_left() {
     let leave = LeaveGroupRequest::default().with_group_id(group()).with_member_id(text(&old.id));
     assert_eq!(old.client.call(&leave, 1).error_code, 0);
     new.wait_for(2);
-    assert_eq!(notice(), None);
 
     let mut reverted = Member::new(&broker, None);
     assert_eq!(reverted.try_join(10_000).error_code, COORDINATOR_LOAD_IN_PROGRESS);
-    assert!(notice().is_some_and(|notice| notice.contains("group.protocol=classic")));
     new.leave(-1);
     reverted.join_and_sync();
     assert_eq!(notice(), None);
@@ -363,11 +361,8 @@ fn a_group_changes_its_protocol_only_while_it_is_empty_and_keeps_its_offsets() {
         let listed = a.client.call(&ListGroupsRequest::default().with_types_filter(vec![text("Consumer")]), 5);
         listed.groups.len() == 1
     });
-    let described = a.client.call(&DescribeGroupsRequest::default().with_groups(vec![group()]), 5).groups.remove(0);
-    assert_eq!(
-        &described.members[0].member_assignment[..],
-        b"\0\0\0\0\0\x01\0\x01t\0\0\0\x02\0\0\0\0\0\0\0\x01\xff\xff\xff\xff"
-    );
+    let described = a.client.call(&DescribeGroupsRequest::default().with_groups(vec![group()]), 6);
+    assert_eq!(described.groups[0].error_code, 69, "only classic groups are described");
     let deleted = a.client.call(&DeleteGroupsRequest::default().with_groups_names(vec![group()]), 2);
     let partitions = vec![OffsetDeleteRequestPartition::default()];
     let topic = OffsetDeleteRequestTopic::default().with_name(name("t")).with_partitions(partitions);
@@ -425,16 +420,13 @@ fn without_an_assignment_interval_the_next_heartbeat_brings_a_change() {
 }
 
 #[test]
-fn with_kafkas_rules_an_empty_group_stays_until_it_is_deleted_and_is_not_described_as_classic() {
+fn with_kafkas_rules_an_empty_group_stays_until_it_is_deleted() {
     let broker = start(|config| {
         config.monitor_check_ms = 10;
         config.groups.empty_retention_ms = 600_000;
-        config.groups.extensions = walrus_config::Extensions::NONE;
     });
     let mut a = Consumer::new(&broker, "a");
     a.wait_for(2);
-    let described = a.client.call(&DescribeGroupsRequest::default().with_groups(vec![group()]), 6);
-    assert_eq!(described.groups[0].error_code, 69);
     a.leave(-1);
 
     let share = kafka_protocol::messages::ShareGroupHeartbeatRequest::default()

@@ -233,6 +233,29 @@ fn a_client_cannot_configure_or_delete_the_internal_topic() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn a_group_joins_and_commits_on_a_full_disk_while_the_reserve_lasts() {
+    const DISK_BYTES: u64 = 96 << 20;
+    let mount_point = tempfile::tempdir().expect("temp dir");
+    let mounted = walrus_faults::SmallDisk::mount(mount_point.path(), DISK_BYTES, 10_000);
+    let Some(disk) = walrus_faults::or_skip(mounted) else { return };
+    let broker = TestBroker::start_with(|config| config.data_dir = mount_point.path().join("data"));
+    let mut producer = broker.client();
+    producer.call("REGISTER t");
+    let mut member = Member::new(&broker, None);
+
+    // Producers take everything but the reserve of 4.8 MiB, and another program takes a part of that.
+    let record = [b"PUT t ".as_slice(), &vec![b'x'; 500_000]].concat();
+    let mut is_full = || producer.call(&record).starts_with("ERR DiskFull ");
+    assert!((0..1000).any(|_| is_full()), "the disk never fills");
+    disk.fill(1 << 20).expect("the disk is filled");
+
+    member.join_and_sync();
+    assert_eq!((member.commit(5), committed_offset(&broker)), (0, 5));
+    assert!(is_full(), "producers do not get the reserve");
+}
+
+#[test]
 fn committed_offsets_and_members_survive_a_coordinator_restart() {
     let mut broker = TestBroker::start();
     broker.client().call("REGISTER t");

@@ -117,6 +117,27 @@ fn a_partial_promotion_is_finished_without_moving_a_group_back() {
 }
 
 #[test]
+fn a_run_copies_nothing_from_a_topic_that_is_replaced_between_two_fetches() {
+    let pair = Pair::start();
+    let Pair { old, new, .. } = &pair;
+    let mut run = Process::spawn(&mut new.command(&pair.arguments("run orders --interval 1h")));
+    eventually("the records are copied", || pair.mirror("status orders")[0]["lag"] == 0);
+
+    run.signal(libc::SIGSTOP);
+    // These records end the pending fetches, which would otherwise report the deletion.
+    old.feed("produce orders -K :", keyed_lines(10, 10));
+    let written = old.records("orders");
+    old.run("topic delete orders");
+    old.run("topic create orders --partitions 2");
+    old.feed("produce orders -K :", keyed_lines(400, 20));
+    run.signal(libc::SIGCONT);
+
+    assert!(!run.wait().success());
+    let stored = new.records("orders");
+    assert!(stored.iter().all(|record| written.contains(record)), "{stored:?}");
+}
+
+#[test]
 fn a_copy_never_mixes_the_records_of_two_topics() {
     let pair = Pair::start();
     let Pair { old, new, .. } = &pair;

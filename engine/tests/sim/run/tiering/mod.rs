@@ -167,8 +167,7 @@ impl Tiering {
         for gap in info.lost.iter().filter(|gap| !known.iter().any(|old| old.from <= gap.from && gap.from < old.next)) {
             let holder = manifest.segments.iter().find(|segment| segment.offsets().contains(&gap.from));
             let key = holder.map(|segment| folder.key(info.id, segment.name()));
-            // The gap was decided before this check, and an object that is back now may have been missing then.
-            let key = key.filter(|key| !self.bucket.has_returned(key));
+            let key = key.filter(|key| !self.bucket.was_just_missing(key));
             if let Some(key) = key.filter(|key| self.exists(key) && !self.bucket.is_damaged(key)) {
                 return Err(format!("B4: {gap:?} of {} is recorded, but {key} is intact", info.name()));
             }

@@ -1,12 +1,15 @@
 //! `cluster status`: shows the cluster's health, its problems and its nodes.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use serde::Serialize;
 use walrus_client::protocol::ErrorCode;
+use walrus_client::protocol::metrics::PeerLink;
 use walrus_client::protocol::status::{ClusterReport, Health, Member, Problem, Severity, problems};
-use walrus_common::collections::CollectOrdered;
+use walrus_common::causes::{LeaderChangeCause, RecoveryCause};
+use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_common::level::Level;
 use walrus_common::types::{HandoverCause, NodeId, Pressure};
 use walrus_raft::node_of;
@@ -20,6 +23,9 @@ use crate::output::table::{Table, cell, or_dash};
 use crate::output::{Output, paint};
 use crate::session::Session;
 use crate::units::show_size;
+
+/// Maximum number of links in the table. The JSON has all.
+const LINKS_SHOWN: usize = 6;
 
 /// The output of `cluster status`. The field names of these types are a public interface.
 #[derive(Debug, Serialize)]
@@ -55,6 +61,12 @@ struct Node {
     pressure: Option<Pressure>,
     /// Number of segments that the node has ended early since it started.
     handovers: BTreeMap<HandoverCause, u64>,
+    /// Number of segments whose recovery has begun on the node since it started.
+    recoveries: BTreeMap<RecoveryCause, u64>,
+    /// Number of times that the node has taken over a partition since it started.
+    leader_changes: BTreeMap<LeaderChangeCause, u64>,
+    /// The replication streams from the node.
+    peers: Vec<PeerLink>,
     version: Option<String>,
     min_level: Level,
     max_level: Level,
@@ -133,13 +145,56 @@ impl Status {
         }
         writeln!(out)?;
         self.node_table().print(output)?;
+        self.print_links(output)?;
 
-        let moves = HandoverCause::ALL.into_iter().filter_map(|cause| {
-            let total: u64 = self.nodes.iter().filter_map(|node| node.handovers.get(&cause)).sum();
-            (total > 0).then(|| format!("{total} for {}", cause.name()))
-        });
-        let moves = moves.collect::<Vec<_>>().join(", ");
-        if moves.is_empty() { Ok(()) } else { writeln!(out, "\nMoves since the nodes started: {moves}") }
+        let counts = [
+            ("Recoveries", self.by_cause(|node| &node.recoveries, RecoveryCause::name)),
+            ("Changes of leader", self.by_cause(|node| &node.leader_changes, LeaderChangeCause::name)),
+            ("Moves", self.by_cause(|node| &node.handovers, HandoverCause::name)),
+        ];
+        let mut heading = "\nSince the nodes started:\n";
+        for (title, text) in counts.iter().filter(|(_, text)| !text.is_empty()) {
+            writeln!(out, "{}  {title}: {text}", std::mem::take(&mut heading))?;
+        }
+        Ok(())
+    }
+
+    /// Lists the sum over the nodes for each cause that has occurred.
+    fn by_cause<C: Ord + Copy>(&self, counts: fn(&Node) -> &BTreeMap<C, u64>, name: fn(C) -> &'static str) -> String {
+        let mut totals = BTreeMap::<C, u64>::new();
+        for (cause, count) in self.nodes.iter().flat_map(counts) {
+            *totals.entry(*cause).or_default() += count;
+        }
+        let texts: Vec<_> = totals.into_iter().map(|(cause, total)| format!("{total} for {}", name(cause))).collect();
+        texts.join(", ")
+    }
+
+    /// Prints the links with the longest queues, and among equals those with the longest round trips.
+    fn print_links(&self, output: &Output) -> io::Result<()> {
+        let mut links: Vec<_> = self.nodes.iter().flat_map(|node| node.peers.iter().map(|it| (node.id, *it))).collect();
+        if links.is_empty() {
+            return Ok(());
+        }
+        links.sort_cold_by_key(|(_, link)| Reverse((link.queued_bytes, link.round_trip_us)));
+
+        let mut table = Table::new(&[">LEADER", ">FOLLOWER", ">ROUND TRIP", ">QUEUED"]);
+        for (leader, link) in links.iter().take(LINKS_SHOWN) {
+            let round_trip = link.round_trip_us.map(|micros| format!("{:.1} ms", micros as f64 / 1000.0));
+            table.row(&[
+                leader.to_string(),
+                link.node_id.to_string(),
+                or_dash(round_trip),
+                show_size(link.queued_bytes),
+            ]);
+        }
+
+        let mut out = io::stdout();
+        writeln!(out)?;
+        table.print(output)?;
+        if links.len() > LINKS_SHOWN {
+            writeln!(out, "These are the slowest of {} links; --json lists all.", links.len())?;
+        }
+        Ok(())
     }
 
     fn node_table(&self) -> Table {
@@ -218,7 +273,10 @@ fn ask_nodes(session: &Session, members: &mut [Member], own: &NodeStatus) -> Res
             free_bytes: metrics.map(|metrics| metrics.free_bytes),
             memory_limit_bytes: metrics.map(|metrics| metrics.report.memory_limit_bytes),
             pressure: metrics.map(|metrics| metrics.report.pressure),
-            handovers: metrics.map(|metrics| metrics.report.handovers.clone()).unwrap_or_default(),
+            handovers: metrics.map_or_default(|metrics| metrics.report.handovers.clone()),
+            recoveries: metrics.map_or_default(|metrics| metrics.recoveries.clone()),
+            leader_changes: metrics.map_or_default(|metrics| metrics.leader_changes.clone()),
+            peers: metrics.map_or_default(|metrics| metrics.peers.clone()),
             version: metrics.map(|metrics| metrics.version.clone()),
             min_level: member.min_level,
             max_level: member.max_level,

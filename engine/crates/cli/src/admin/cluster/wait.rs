@@ -9,6 +9,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::json;
 use walrus_client::Client;
 use walrus_client::protocol::Retry;
+use walrus_client::protocol::metrics::{BALANCE_DELAY_MAX, BalanceMetrics};
 use walrus_client::protocol::status::{ClusterReport, Member, problems};
 use walrus_common::types::NodeId;
 use walrus_raft::node_of;
@@ -24,8 +25,6 @@ use crate::units::{show_duration, show_size};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two lines of progress if stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
-/// A longer `--balance-delay-ms` counts as turning balancing off.
-const BALANCE_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// Calls `poll` until it breaks, and shows the progress that it reports until then.
 fn follow<T>(
@@ -121,7 +120,7 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
     let mut cluster = Cluster::connect(&session.config)?;
     // The Raft leader's count of balanced checks when the command began, or when that node took over.
     let mut baseline = None;
-    let shares = follow(session, max_wait, || {
+    let balance = follow(session, max_wait, || {
         let endpoints = nodes::endpoints(&mut cluster)?;
         let mut all = nodes::all_metrics(&session.config, &endpoints);
         let members = endpoints.iter().map(|(id, endpoint)| {
@@ -150,7 +149,7 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
         let incoming: u64 = balance.nodes.iter().map(|share| share.disk.incoming_bytes).sum();
         let leaders_are_even = checks > before || balance.nodes.len() == 1;
         if leaders_are_even && incoming == 0 {
-            return Ok(ControlFlow::Break(balance.nodes));
+            return Ok(ControlFlow::Break(balance));
         }
 
         let delay = Duration::from_millis(balance.delay_ms);
@@ -176,7 +175,43 @@ pub(super) fn rebalance(session: &mut Session, max_wait: Option<Duration>) -> Re
         Ok(ControlFlow::Continue(format!("leaders per node: {leaders}{waiting}; {} to move", show_size(incoming))))
     })?;
 
-    let message =
-        format!("the cluster is balanced; leaders per node: {}", table::list(shares.iter().map(|it| it.leaders)));
-    Ok(session.output.done(json!({ "nodes": shares }), &message)?)
+    let leaders = table::list(balance.nodes.iter().map(|share| share.leaders));
+    let result = json!({
+        "nodes": balance.nodes,
+        "held_back_partitions": balance.held_back_partitions,
+        "rack_exposed_segments": balance.rack_exposed_segments,
+    });
+    Ok(session.output.done(result, &format!("{}; leaders per node: {leaders}", verdict(&balance)))?)
+}
+
+/// Says whether the cluster is even, once the balancer has nothing left to do.
+fn verdict(balance: &BalanceMetrics) -> String {
+    let mut reasons = Vec::new();
+    if balance.held_back_partitions > 0 {
+        let partitions = count(balance.held_back_partitions, "partition");
+        reasons.push(format!("{partitions} would move but for the load, recent pressure or slow links"));
+    }
+    if balance.rack_exposed_segments > 0 {
+        let segments = count(balance.rack_exposed_segments, "segment");
+        reasons.push(format!("{segments} cannot be spread over the racks, and `cluster status` says why"));
+    }
+    if reasons.is_empty() {
+        "the cluster is balanced".into()
+    } else {
+        format!("nothing can move now, but the cluster is not even: {}", reasons.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_is_called_balanced_only_if_nothing_is_held_back() {
+        let is_balanced = |held_back_partitions, rack_exposed_segments| {
+            verdict(&BalanceMetrics { held_back_partitions, rack_exposed_segments, ..BalanceMetrics::default() })
+                .contains("is balanced")
+        };
+        assert_eq!([is_balanced(0, 0), is_balanced(1, 0), is_balanced(0, 1)], [true, false, false]);
+    }
 }

@@ -376,7 +376,7 @@ fn kafka_groups(
                 continue;
             }
             let membership = if group.error_code == ResponseError::GroupIdNotFound.code() {
-                // The group was deleted after it was listed, or this request describes only classic groups.
+                // The group was deleted after it was listed, or it is not a classic group.
                 let Some(found) = Membership::of_consumers(cluster, node, &group.group_id)? else { continue };
                 found
             } else {

@@ -46,7 +46,7 @@ pub(crate) struct AlterArgs {
     /// New number of partitions; it cannot be lowered, and keys may map to other partitions afterwards
     #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(i32).range(1..))]
     partitions: Option<i32>,
-    /// New replication factor; existing records gain replicas in the background, but never lose any
+    /// New replication factor; existing records gain or lose replicas in the background
     #[arg(long, short, value_name = "COUNT", value_parser = value_parser!(u16).range(1..))]
     replicas: Option<u16>,
     #[command(flatten)]

@@ -45,13 +45,13 @@ pub(super) fn change(session: &mut Session, cluster: &mut Cluster, topic: &str, 
         )));
     }
     if wanted < factor {
-        session.confirm(&format!("Store new records of `{topic}` with only {replicas} instead of {factor}?"))?;
+        session.confirm(&format!("Store all records of `{topic}` with only {replicas} instead of {factor}?"))?;
     }
     cluster.retry(|cluster| reassign(cluster, topic, &nodes, wanted))?;
     session.output.note(if wanted > factor {
         "existing records are copied in the background; `cluster status` reports under-replication until then"
     } else {
-        "existing segments keep their replicas, so this frees no disk space until they are deleted"
+        "the other replicas are deleted in the background; `cluster status` lists the partitions until then"
     });
     Ok(())
 }

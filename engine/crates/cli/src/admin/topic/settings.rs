@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use serde::Serialize;
 use walrus_common::collections::CollectOrdered;
-use walrus_metadata::state::ROTATION;
+use walrus_metadata::state::{LEADER_RACKS, ROTATION};
 
 use crate::failure::Failure;
 use crate::kafka::settings::{SOURCE_TOPIC, describe, describe_one};
@@ -40,6 +40,9 @@ pub(super) struct SettingArgs {
     /// When a partition moves to other nodes: under pressure, also at every rollover, or only if a node fails or leaves
     #[arg(long, value_name = "WHEN", value_parser = ["load", "always", "never"])]
     rotate: Option<String>,
+    /// The racks in which the leaders belong, the preferred one first, such as a,b
+    #[arg(long, value_name = "RACKS")]
+    leader_racks: Option<String>,
     /// A setting under its Kafka name, such as segment.bytes=64MiB; may be repeated
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = pair)]
     config: Vec<(String, String)>,
@@ -63,6 +66,7 @@ impl SettingArgs {
         all.extend(self.retention.map(|ms| ("--retention", RETENTION_MS, Some(ms.to_string()))));
         all.extend(self.retention_size.map(|bytes| ("--retention-size", RETENTION_BYTES, Some(bytes.to_string()))));
         all.extend(self.rotate.clone().map(|when| ("--rotate", ROTATION, Some(when))));
+        all.extend(self.leader_racks.clone().map(|racks| ("--leader-racks", LEADER_RACKS, Some(racks))));
         match self.durability {
             Some(Durability::Synced) => all.push(("--durability", FLUSH[0], Some("1".into()))),
             Some(Durability::PageCache) => all.extend(FLUSH.map(|name| ("--durability", name, None))),

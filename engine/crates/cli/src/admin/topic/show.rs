@@ -119,7 +119,8 @@ impl Summary {
             topic: name_of(topic).into(),
             internal: topic.is_internal,
             partitions: rows.len(),
-            replicas: rows.iter().map(|row| row.replicas.len()).max().unwrap_or(0),
+            // A partition that is degraded or being reassigned lists further nodes.
+            replicas: rows.iter().map(|row| row.replicas.len()).min().unwrap_or(0),
             records: rows.iter().map(|row| row.records).sum(),
             bytes: rows.iter().map(|row| row.bytes).sum(),
             remote_bytes: rows.iter().map(|row| row.remote_bytes).sum(),
@@ -271,7 +272,7 @@ impl Description {
         if !self.settings.is_empty() {
             let mut table = Table::new(&["SETTING", "VALUE", "SOURCE"]);
             for (name, setting) in &self.settings {
-                let readable = setting.with_unit(name).map(|text| format!(" ({text})")).unwrap_or_default();
+                let readable = setting.with_unit(name).map_or_default(|text| format!(" ({text})"));
                 table.row(&[name.clone(), format!("{}{readable}", setting.value), setting.source.into()]);
             }
             writeln!(io::stdout())?;

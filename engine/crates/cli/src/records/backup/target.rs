@@ -7,6 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use walrus_common::collections::CollectOrdered;
+use walrus_metadata::state::LEADER_RACKS;
 
 use super::Progress;
 use super::manifest::Topic;
@@ -143,23 +144,33 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Like [`Destination::open`], but leaves out the settings of tiered storage if the cluster has no bucket.
+/// Like [`Destination::open`], but leaves out the settings of tiered storage if the cluster has no bucket, and the racks for
+/// leaders if it has other racks.
 pub(super) fn open(
     destination: &mut Destination,
     spec: &MirrorSpec<'_>,
     output: &Output,
 ) -> Result<MirrorTopic, Failure> {
-    match destination.open(spec) {
-        // If another setting is the cause, the second attempt fails too.
-        Err(Failure::Kafka(error)) if error.code() == Some(ResponseError::InvalidConfig) => {
-            let mut settings = spec.settings.clone();
+    let mut settings = spec.settings.clone();
+    let mut notes = Vec::new();
+    loop {
+        let error = match destination.open(&MirrorSpec { settings: &settings, ..*spec }) {
+            Err(Failure::Kafka(error)) if error.code() == Some(ResponseError::InvalidConfig) => error,
+            opened => return opened.inspect(|_| notes.iter().for_each(|note: &String| output.note(note))),
+        };
+
+        let before = settings.len();
+        let lacking = if error.to_string().contains(LEADER_RACKS) {
+            settings.retain(|name, _| name != LEADER_RACKS);
+            "its racks for leaders"
+        } else {
             settings.retain(|name, _| !name.starts_with("remote.") && !name.starts_with("local.retention."));
-            let mirror = destination.open(&MirrorSpec { settings: &settings, ..*spec })?;
-            let name = spec.name;
-            output.note(&format!("`{name}` is restored without its tiering settings, and must fit on disk: {error}"));
-            Ok(mirror)
+            "its tiering settings, and must fit on disk"
+        };
+        if settings.len() == before {
+            return Err(Failure::Kafka(error));
         }
-        opened => opened,
+        notes.push(format!("`{}` is restored without {lacking}: {error}", spec.name));
     }
 }
 

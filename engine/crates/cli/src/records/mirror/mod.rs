@@ -12,7 +12,6 @@ mod layout;
 mod notices;
 mod pool;
 mod promote;
-mod properties;
 mod replicas;
 mod run;
 mod settings;

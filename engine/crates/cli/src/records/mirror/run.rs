@@ -314,7 +314,7 @@ impl Planner<'_> {
             name: &topic.name,
             source: &topic.identity,
             partitions: topic.leaders.len() as u32,
-            register: &factor.map(|factor| format!("replicas={factor}")).unwrap_or_default(),
+            register: &factor.map_or_default(|factor| format!("replicas={factor}")),
             settings: &BTreeMap::new(),
         };
         self.destination.create(&spec)?;

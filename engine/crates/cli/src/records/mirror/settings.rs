@@ -57,8 +57,8 @@ const NO_LIMITS: [(&str, &str); 3] = [
     ("message.timestamp.after.max.ms", UNLIMITED),
     ("message.timestamp.before.max.ms", UNLIMITED),
 ];
-/// The beginnings of the names of Kafka's other settings. They decide how a broker stores records, but not which.
-const STORAGE: [&str; 12] = [
+/// The beginnings of the names of the other settings. They decide how and where a broker stores records, but not which.
+const STORAGE: [&str; 13] = [
     "file.delete.delay.ms",
     "follower.replication.throttled.replicas",
     "index.interval.bytes",
@@ -71,6 +71,7 @@ const STORAGE: [&str; 12] = [
     "segment.index.bytes",
     "segment.jitter.ms",
     "unclean.leader.election.enable",
+    "walrus.leader.racks",
 ];
 
 /// A setting of a topic or a group that cannot be carried over.

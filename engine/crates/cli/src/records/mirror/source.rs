@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use kafka_protocol::ResponseError;
-use walrus_client::ClientConfig;
+use walrus_client::{ClientConfig, ClientTls, KeyPairPaths, Login, Password};
+use walrus_properties::{KeyPair, Properties, Sasl, Security, Tls};
+use walrus_security::Scram;
 
-use super::properties::Properties;
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, Mechanism};
 use crate::session::Session;
@@ -37,7 +38,7 @@ impl SourceArgs {
             let invalid = |problem| Failure::Usage(format!("{path}: {problem}"));
             let mut properties = Properties::parse(&text).map_err(invalid)?;
             addr = addr.or_else(|| properties.take("bootstrap.servers"));
-            mechanism = properties.apply(&mut config).map_err(invalid)?;
+            mechanism = apply(properties.take_security().map_err(invalid)?, &mut config).map_err(invalid)?;
             let unused = properties.unused().join(", ");
             if !unused.is_empty() {
                 session.output.note(&format!("{path}: these properties have no effect: {unused}"));
@@ -46,6 +47,22 @@ impl SourceArgs {
         config.addr = addr.ok_or_else(|| Failure::Usage("the source is missing; add --from HOST:PORT".into()))?;
         Source::connect(config, mechanism)
     }
+}
+
+/// Sets the TLS and the login of `config`, and returns the SASL mechanism if there is a login.
+fn apply(security: Security, config: &mut ClientConfig) -> Result<Option<Mechanism>, String> {
+    if let Some(Tls { ca, key_pair }) = security.tls {
+        let own = key_pair.map(|KeyPair { certificate, key }| KeyPairPaths { certificate, key });
+        config.tls = Some(ClientTls::load(&ca, own.as_ref()).map_err(|error| error.to_string())?);
+    }
+
+    let Some(Sasl { mechanism, user, password }) = security.sasl else { return Ok(None) };
+    config.login = Some(Login { user, password: Password::new(password) });
+    Ok(Some(match mechanism {
+        walrus_properties::Mechanism::Plain => Mechanism::Plain,
+        walrus_properties::Mechanism::ScramSha256 => Mechanism::Scram(Scram::Sha256),
+        walrus_properties::Mechanism::ScramSha512 => Mechanism::Scram(Scram::Sha512),
+    }))
 }
 
 /// Connections to the source. Its errors become [`Failure::Source`], so that they name the right cluster.

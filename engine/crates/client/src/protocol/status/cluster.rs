@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::level::Level;
-use walrus_common::types::{Delays, NodeId};
+use walrus_common::level::{Level, is_default};
+use walrus_common::types::{Delays, Exposure, NodeId};
 
 use super::{Condition, NodeReport};
 
@@ -26,11 +26,14 @@ pub struct ClusterReport {
     /// The nodes with a slow disk or stuck request threads. This is current even if the report is stale.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slow_nodes: Vec<(NodeId, Delays)>,
-    /// The failing links of the excluded nodes, each with the excluded end first.
+    /// The failing links of the excluded nodes, each with the excluded end first, and those of the reporting node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing_links: Vec<(NodeId, NodeId)>,
     /// The partitions that are not healthy.
     pub partitions: ImpairedPartitions,
+    /// The segments that would not survive the loss of a rack, and that the cluster cannot spread.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub exposure: Exposure,
 }
 
 impl ClusterReport {
@@ -47,8 +50,8 @@ impl ClusterReport {
             }
         }
 
-        let ImpairedPartitions { unavailable, under_replicated, lost } = &mut self.partitions;
-        for affected in [unavailable, under_replicated, lost] {
+        let ImpairedPartitions { unavailable, under_replicated, lost, reassigning } = &mut self.partitions;
+        for affected in [unavailable, under_replicated, lost, reassigning] {
             affected.examples.retain(|name| shows_partition(name));
         }
     }
@@ -96,7 +99,7 @@ pub enum Contact {
     Reported(Box<NodeReport>),
 }
 
-/// The partitions that are not healthy.
+/// The partitions that an operator should know about.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ImpairedPartitions {
     /// See [`Condition::Unavailable`].
@@ -105,6 +108,9 @@ pub struct ImpairedPartitions {
     pub under_replicated: Affected,
     /// Those with a gap that no operator has accepted.
     pub lost: Affected,
+    /// Those with a reassignment in progress. 0.6.0 does not report them.
+    #[serde(default)]
+    pub reassigning: Affected,
 }
 
 impl ImpairedPartitions {

@@ -11,20 +11,23 @@ macro_rules! job_kinds {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         pub enum JobKind {
             $(#[doc = concat!("Its work is to ", $action, ".")] #[serde(rename = $name)] $kind,)*
+            /// A job of 0.6.0, which is now part of [`JobKind::Balance`]. A node of that release may report it.
+            #[serde(rename = "rotation")]
+            Rotation,
         }
 
         impl JobKind {
-            /// All jobs, in the order of their discriminants.
+            /// All jobs that this release runs, in the order of their discriminants.
             pub const ALL: &[JobKind] = &[$(JobKind::$kind),*];
 
             /// Returns the name that the JSON, the log and the metrics have.
             pub fn name(self) -> &'static str {
-                match self { $(JobKind::$kind => $name,)* }
+                match self { $(JobKind::$kind => $name,)* JobKind::Rotation => "rotation" }
             }
 
             /// Returns what the job does, as words that follow "node N cannot".
             pub fn action(self) -> &'static str {
-                match self { $(JobKind::$kind => $action,)* }
+                match self { $(JobKind::$kind => $action,)* JobKind::Rotation => "move hot partitions" }
             }
         }
     };
@@ -39,9 +42,9 @@ job_kinds! {
     Sweep = "sweep", "audit the bucket or delete unused objects";
     Repair = "repair", "repair a replica";
     Move = "move", "take over a replica for balancing";
-    Decommission = "decommission", "release the replicas of a leaving node";
+    Decommission = "decommission", "release the replicas of a leaving node or a reassignment";
     Balance = "balance", "balance the leaders";
-    Rotation = "rotation", "move hot partitions";
+    SpaceReport = "space_report", "report its disk space";
     CursorExpiry = "cursor_expiry", "expire cursors";
     GroupCleanup = "group_cleanup", "clean up groups";
     TransactionCleanup = "transaction_cleanup", "clean up transactional ids";

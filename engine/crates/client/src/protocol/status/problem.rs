@@ -76,6 +76,8 @@ problem_kinds! {
     NodeDown = "node_down", Warning, "runbooks.md#a-node-is-down";
     /// Ends when the links of the node work again.
     NodeExcluded = "node_excluded", Warning, "runbooks.md#a-node-is-excluded";
+    /// Ends when the links work again, or one of their ends is excluded.
+    LinksFailing = "links_failing", Warning, "runbooks.md#links-between-nodes-fail";
     /// Ends when the node reports in time.
     NodeSilent = "node_silent", Warning, "runbooks.md#a-node-is-overloaded";
     /// Ends when the node answers the client.
@@ -102,10 +104,18 @@ problem_kinds! {
     PartitionsUnderReplicated = "partitions_under_replicated", Warning, "runbooks.md#a-node-does-not-become-ready";
     /// Ends when retention passes the gaps, or an operator accepts the loss.
     RecordsLost = "records_lost", Warning, "runbooks.md#records-are-reported-lost";
+    /// Ends when a node in another rack can take a replica of each segment.
+    RackExposed = "rack_exposed", Warning, "runbooks.md#segments-depend-on-one-rack";
+    /// Ends when the cluster has enough racks. Only a note, because that is how an operator has laid it out.
+    TooFewRacks = "too_few_racks", Note, "runbooks.md#segments-depend-on-one-rack";
+    /// Ends when the nodes have about the same memory. Only a note, because each node works within its own limits.
+    MemoryDiffers = "memory_differs", Note, "operating.md#resource-limits";
     /// Ends when no node has `--migrate-security`. Only a note, because that restart waits for a healthy cluster.
     SecurityHalfOpen = "security_half_open", Note, "security.md#switch-an-existing-cluster";
     /// Ends when the node has left.
     NodeLeaving = "node_leaving", Note, "runbooks.md#remove-a-node";
+    /// Ends when only the listed nodes hold the partitions, or an operator cancels the reassignment.
+    PartitionsReassigning = "partitions_reassigning", Note, "kafka.md#reassignments";
     /// Ends with `cluster upgrade`.
     UpgradePending = "upgrade_pending", Note, "runbooks.md#upgrade-the-cluster";
 }

@@ -9,6 +9,7 @@ use rustix::io::Errno;
 
 use super::mount_id;
 use crate::platform::disk::{Disk, PAGE_BYTES};
+use crate::platform::page_cache::page_bytes;
 use crate::platform::portable::{PortableDisk, write_all, write_some};
 
 /// The [`Disk`] that uses the operating system directly.
@@ -118,11 +119,6 @@ impl Disk for RealDisk {
 
 const EXT4: u32 = 0xef53;
 const XFS: u32 = 0x5846_5342;
-
-fn page_bytes() -> usize {
-    // SAFETY: `sysconf` takes no pointers.
-    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
-}
 
 /// Asks `cachestat`, which is cheap, but needs Linux 6.5 and may see no pages through overlayfs.
 fn is_cached_by_cachestat(file: &File, position: u64, length: usize) -> bool {

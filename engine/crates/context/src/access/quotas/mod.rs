@@ -4,6 +4,10 @@
 //! next request of that kind waits until the bucket has refilled to zero. A new connection starts with the user's debt,
 //! so reconnecting gains nothing.
 //!
+//! The pause also lasts until the bucket has saved up for another request of that size, which the connection may then
+//! make without a further pause, even if the bucket cannot hold that much or other connections have emptied it.
+//! Otherwise every response would announce a pause, and a client that repeats a throttled request would never get on.
+//!
 //! A produce or consume quota delays only requests of its own kind. An administrator who is over such a quota can
 //! therefore still send the request that changes it.
 
@@ -13,6 +17,7 @@ mod mutations;
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_common::token_bucket::TokenBucket;
@@ -40,6 +45,32 @@ struct Limit {
     bucket: Arc<TokenBucket>,
     /// When the connection may make its next request of this kind.
     resume_at: Instant,
+    /// The tokens that the connection may use after that without a further pause.
+    credit: u64,
+}
+
+impl Limit {
+    fn new(bucket: Arc<TokenBucket>, now: Instant) -> Self {
+        Limit { resume_at: now + bucket.charge(0, now), credit: 0, bucket }
+    }
+
+    /// Charges a request, or one of its steps. Returns the pause that follows it.
+    fn charge(&mut self, tokens: u64, now: Instant) -> Duration {
+        let debt = self.bucket.charge(tokens, now);
+        if self.resume_at <= now {
+            if let Some(left) = self.credit.checked_sub(tokens) {
+                self.credit = left;
+                return Duration::ZERO;
+            }
+            self.credit = 0;
+        }
+
+        if !debt.is_zero() {
+            self.credit = self.credit.saturating_add(tokens);
+            self.resume_at = now + debt + self.bucket.time_to_save(self.credit);
+        }
+        self.resume_at.saturating_duration_since(now)
+    }
 }
 
 impl Meter {
@@ -74,7 +105,7 @@ impl Meter {
             let old = self.limits[kind as usize].take();
             self.limits[kind as usize] = quota_usage.find(session, &client_id, kind, now).map(|bucket| {
                 let unchanged = old.filter(|old| Arc::ptr_eq(&old.bucket, &bucket));
-                unchanged.unwrap_or_else(|| Limit { resume_at: now + bucket.charge(0, now), bucket })
+                unchanged.unwrap_or_else(|| Limit::new(bucket, now))
             });
         }
         current::set_timed(self.is_timed());
@@ -106,11 +137,11 @@ impl Meter {
     pub fn charge(&mut self, quota_usage: &QuotaUsage, kind: QuotaKind, tokens: usize) -> i32 {
         let Some(limit) = &mut self.limits[kind as usize] else { return 0 };
         let now = Instant::now();
-        let pause = limit.bucket.charge(tokens as u64, now);
+        let paused_until = limit.resume_at.max(now);
+        let pause = limit.charge(tokens as u64, now);
         // A request can be charged in several steps, whose pauses overlap. Record only the time by which this step
         // extends the pause, so that the metric counts none of it twice.
-        quota_usage.record_delay(kind, (now + pause).saturating_duration_since(limit.resume_at.max(now)));
-        limit.resume_at = now + pause;
+        quota_usage.record_delay(kind, (now + pause).saturating_duration_since(paused_until));
         i32::try_from(pause.as_millis()).unwrap_or(i32::MAX)
     }
 
@@ -129,6 +160,35 @@ impl Drop for Meter {
     fn drop(&mut self) {
         if let Some(limit) = &self.limits[QuotaKind::RequestTime as usize] {
             limit.bucket.charge(current::take_busy_time().as_nanos() as u64, Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Makes 20 requests at 100 tokens per second, each charged in these steps. Returns the pauses in milliseconds.
+    fn pauses(steps: &[u64]) -> Vec<u128> {
+        let mut now = Instant::now();
+        let mut limit = Limit::new(Arc::new(TokenBucket::new(100, Duration::from_secs(1), now)), now);
+        let request = |_| {
+            let pause = steps.iter().fold(Duration::ZERO, |_, tokens| limit.charge(*tokens, now));
+            now += pause;
+            pause.as_millis()
+        };
+        (0..20).map(request).collect()
+    }
+
+    #[test]
+    fn a_request_of_any_size_passes_after_its_pause_and_the_rate_still_holds() {
+        for steps in [&[50][..], &[500], &[200, 300]] {
+            let pauses = pauses(steps);
+            assert!(pauses.windows(2).all(|pair| pair.contains(&0)), "{pauses:?}");
+
+            // The burst and the last request are not waited for, but the credit for that request is.
+            let request_ms = u128::from(10 * steps.iter().sum::<u64>());
+            assert_eq!(pauses.iter().sum::<u128>(), 19 * request_ms - 1000 + request_ms.min(1000), "{pauses:?}");
         }
     }
 }

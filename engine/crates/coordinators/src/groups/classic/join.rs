@@ -59,7 +59,7 @@ impl ClassicGroup {
             rebalance: request.rebalance,
             protocols: request.protocols.clone(),
             sync_by: before.as_ref().and_then(|before| before.sync_by),
-            partitions: before.map(|before| before.partitions).unwrap_or_default(),
+            partitions: before.map_or_default(|before| before.partitions),
             seen: now,
             waiter: None,
             has_joined_here: true,

@@ -55,11 +55,7 @@ impl Member {
     }
 
     pub(super) fn metadata(&self, protocol: &str) -> Vec<u8> {
-        self.protocols
-            .iter()
-            .find(|(name, _)| name == protocol)
-            .map(|(_, metadata)| metadata.clone())
-            .unwrap_or_default()
+        self.protocols.iter().find(|(name, _)| name == protocol).map_or_default(|(_, metadata)| metadata.clone())
     }
 }
 

@@ -70,7 +70,7 @@ impl ClassicGroup {
         self.protocol = self.elected_protocol().unwrap_or_default();
         if !self.members.get(&self.leader).is_some_and(Member::waits) {
             let first = self.members.iter().find(|(_, member)| member.waits());
-            self.leader = first.map(|(id, _)| id.clone()).unwrap_or_default();
+            self.leader = first.map_or_default(|(id, _)| id.clone());
         }
         self.complete_pending(now);
         let sync_by = Some(now + self.rebalance_timeout());

@@ -42,7 +42,7 @@ impl ConsumerGroup {
         }
 
         let known = known_id.as_ref().map(|id| &*self.members[id]);
-        let mut next = known.map(|known| known.stored.clone()).unwrap_or_default();
+        let mut next = known.map_or_default(|known| known.stored.clone());
         if request.epoch == AWAY_EPOCH {
             next.epoch = AWAY_EPOCH;
             next.previous_epoch = AWAY_EPOCH;

@@ -93,7 +93,7 @@ impl ConsumerGroup {
         }
         let running = Arc::clone(&self.matching.running).try_lock_owned().ok()?;
         let after = |version| Search::after(version, self.subscriptions.iter().cloned().collect());
-        let mut search = self.matching.version.map(after).unwrap_or_default();
+        let mut search = self.matching.version.map_or_default(after);
         for member in self.members.values().filter(|member| !member.stored.subscription.pattern.is_empty()) {
             search.add(&member.stored.subscription.pattern, member.session.identity.as_ref()?);
         }

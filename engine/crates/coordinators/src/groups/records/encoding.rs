@@ -234,7 +234,7 @@ fn encode_assignment(assignment: &Assignment) -> Vec<u8> {
         put_string(&mut out, member.instance_id.as_ref());
         put_string(&mut out, Some(&member.client_id));
         // Kafka writes the address as Java prints it.
-        put_string(&mut out, Some(&member.address.map(|address| format!("/{address}")).unwrap_or_default()));
+        put_string(&mut out, Some(&member.address.map_or_default(|address| format!("/{address}"))));
         // Both timeouts arrived as 32-bit numbers.
         out.put_u32(member.rebalance_ms as u32);
         out.put_u32(member.session_ms as u32);

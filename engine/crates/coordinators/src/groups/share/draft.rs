@@ -14,7 +14,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::Offset;
-use walrus_config::Extension;
 
 use super::partition::{Cause, Change, MemberHash, Outcomes, RESERVED_RECORDS, RecordState, Run, SharePartition};
 use super::settings::Settings;
@@ -83,10 +82,11 @@ impl<'a> Draft<'a> {
         self.outcomes.expired += self.set_state(ALL_OFFSETS, has_expired, RecordState::Available);
     }
 
-    /// Applies all acknowledgements or none. Those of finished offsets have no effect, if they are allowed.
+    /// Applies all acknowledgements or none. As in Kafka, those before the start offset have no effect, and those of
+    /// other finished offsets fail.
     ///
-    /// If the step `is_retry`, its first attempt may already have released or rejected the records. Releasing or
-    /// rejecting a record that the member no longer holds is then not an error.
+    /// If the step `is_retry`, its first attempt may already have finished, released or rejected the records. Doing
+    /// so again is then not an error.
     pub(super) fn acknowledge(&mut self, member: MemberHash, acks: &[Ack], is_retry: bool) -> Result<(), AckError> {
         let is_held = |run: &Run| matches!(run.state, RecordState::Locked(holder, _) if holder == member);
         for Ack { offsets, kind } in acks {
@@ -95,8 +95,7 @@ impl<'a> Draft<'a> {
             if let Some(first) = foreign.map(|run| run.first).or((offsets.end > self.next).then_some(self.next)) {
                 return Err(AckError::NotHeld(first.max(offsets.start)));
             }
-            let may_repeat = is_retry || self.settings.extensions.has(Extension::RepeatedAcks);
-            if !may_repeat && let Some(finished) = self.first_finished(offsets) {
+            if !is_retry && let Some(finished) = self.first_finished(offsets) {
                 return Err(AckError::NotHeld(finished));
             }
             if *kind == AckType::Renew && !self.settings.may_renew {
@@ -252,8 +251,8 @@ impl<'a> Draft<'a> {
 
     /// Returns how many offsets from `next` on the limits allow.
     fn new_offsets(&self, end: Offset, growth: u64) -> u64 {
-        let is_sparse = self.settings.extensions.has(Extension::SparseLocks);
-        let counted = if is_sparse { self.unfinished() } else { self.next - self.start_offset() };
+        // Kafka also counts the finished records after the start offset, so one held record stops its partition.
+        let counted = if self.settings.has_extensions { self.unfinished() } else { self.next - self.start_offset() };
         let below_limit = self.settings.unfinished_max.saturating_sub(counted);
         end.since(self.next).min(below_limit).min(self.already_charged() + growth)
     }

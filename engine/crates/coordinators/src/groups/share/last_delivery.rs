@@ -5,6 +5,7 @@
 //! those were on its last delivery too, a healthy record would be given up.
 //!
 //! *Invariant:* a member acquires a last delivery only if it holds nothing, and acquires nothing while it holds one.
+//! As in Kafka, a group with a limit of two deliveries is exempt.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

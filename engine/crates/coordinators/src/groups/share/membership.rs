@@ -8,7 +8,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use walrus_common::types::PartitionId;
-use walrus_config::Extension;
 use walrus_context::budget::{Budget, Reservation};
 use walrus_metadata::state::State as Metadata;
 
@@ -221,7 +220,7 @@ impl ShareGroup {
 
     /// Returns the partitions of an existing member.
     pub(super) fn assignment(&self, id: &str, metadata: &Metadata) -> BTreeSet<PartitionRef> {
-        let is_wide = self.settings.extensions.has(Extension::WideAssignment);
+        let is_wide = self.settings.has_extensions;
         let mut assigned = BTreeSet::new();
         for name in &self.members[id].stored.topics {
             let Some(topic) = metadata.topics.get(name) else { continue };

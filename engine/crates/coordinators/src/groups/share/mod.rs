@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use walrus_common::collections::SortCold;
 use walrus_common::types::{Offset, PartitionId};
-use walrus_config::{Extension, GroupConfig};
+use walrus_config::GroupConfig;
 use walrus_context::budget::{Budget, Reservation};
 use walrus_metadata::state::State as Metadata;
 
@@ -159,16 +159,14 @@ impl ShareGroup {
         self.partitions.values_mut().for_each(SharePartition::miss_change);
     }
 
-    /// Returns true if the group has only settings, and those do not make it a group.
+    /// Returns true if the group has only settings. As in Kafka, those do not make it a group.
     pub(super) fn is_hidden(&self) -> bool {
-        self.epoch == 0 && self.topics.is_empty() && !self.settings.extensions.has(Extension::OwnedSettings)
+        self.epoch == 0 && self.topics.is_empty()
     }
 
-    /// Returns the event that restores the settings after the group's deletion, if they outlive it.
+    /// Returns the event that restores the settings after the group's deletion, if it has any.
     pub(super) fn surviving_settings(&self) -> Option<ShareEvent> {
-        let is_owned = self.settings.extensions.has(Extension::OwnedSettings);
-        (!is_owned && !self.stored_settings.values.is_empty())
-            .then(|| ShareEvent::Settings(self.stored_settings.clone()))
+        (!self.stored_settings.values.is_empty()).then(|| ShareEvent::Settings(self.stored_settings.clone()))
     }
 
     fn bytes(&self) -> usize {

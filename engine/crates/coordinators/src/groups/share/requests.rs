@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use walrus_common::collections::CollectOrdered;
 use walrus_common::types::{Offset, PartitionId};
-use walrus_config::{Extension, GroupConfig};
+use walrus_config::GroupConfig;
 use walrus_context::budget::Budget;
 use walrus_partitions::deferred_fsync;
 use walrus_store::Fsync;
@@ -25,7 +25,7 @@ use crate::groups::{Coordinator, Coordinators, GroupError, HeartbeatReply};
 /// Stands for a group that does not exist.
 static EMPTY: LazyLock<ShareGroup> = LazyLock::new(ShareGroup::default);
 
-/// A change to a group's settings. It creates the group if needed. Without `values`, it only reads them.
+/// A change to a group's settings. The group need not exist. Without `values`, it only reads them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Configure {
@@ -165,7 +165,7 @@ impl Coordinator {
             let mut events: Vec<_> = starts.iter().map(start_event).collect();
             self.context.metadata.view(|metadata| {
                 // Kafka reads the topics' other partitions from their beginning, as if they were newer.
-                let starts_early = self.context.config.groups.extensions.has(Extension::EarlyStart);
+                let starts_early = self.context.config.groups.has_extensions;
                 let newest = Some(PartitionId(if starts_early { metadata.commands } else { 0 }));
                 let topics = starts.keys().filter_map(|id| Some(&metadata.partition_by_id(*id)?.topic));
                 let new: BTreeSet<_> = topics.filter(|topic| !group.topics.contains_key(*topic)).collect_ordered();

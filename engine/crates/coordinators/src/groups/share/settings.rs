@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use walrus_config::{Extension, Extensions, GroupConfig, SHARE_DELAY_MS_MAX};
+use walrus_config::{GroupConfig, SHARE_DELAY_MS_MAX};
 use walrus_security::StoredPrincipal;
 
 /// The longest lock, and the longest delay before a redelivery.
@@ -61,7 +61,7 @@ impl StoredSettings {
     pub fn with_defaults(mut self, config: &GroupConfig) -> Self {
         let defaults = [
             (Key::HEARTBEAT_INTERVAL, config.share_heartbeat_interval_ms.to_string()),
-            (Key::COPIES_RECORD, config.extensions.has(Extension::FullLetters).to_string()),
+            (Key::COPIES_RECORD, config.has_extensions.to_string()),
         ];
         for (key, default) in defaults {
             self.values.entry(key.name.to_owned()).or_insert(default);
@@ -112,6 +112,7 @@ fn iso_duration(text: &str) -> Option<Duration> {
 
 /// The values in effect, parsed once.
 #[derive(Debug, Clone, Copy)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent settings")]
 pub(super) struct Settings {
     pub(super) lock_duration: Duration,
     pub(super) deliveries_max: u16,
@@ -123,13 +124,13 @@ pub(super) struct Settings {
     pub(super) session_timeout: Duration,
     pub(super) heartbeat_interval: Duration,
     pub(super) has_dead_letter_topic: bool,
-    pub(super) extensions: Extensions,
+    pub(super) has_extensions: bool,
 }
 
 impl Settings {
-    /// Returns true if a record's last delivery comes alone. In Kafka, that needs a limit of three or more.
+    /// Returns true if a record's last delivery comes alone. As in Kafka, that needs a limit of three or more.
     pub(super) fn isolates_last_delivery(&self) -> bool {
-        self.deliveries_max > 2 || self.extensions.has(Extension::LoneSecondDelivery)
+        self.deliveries_max > 2
     }
 
     pub(super) fn of(stored: &StoredSettings, config: &GroupConfig) -> Self {
@@ -146,7 +147,7 @@ impl Settings {
             session_timeout: duration(Key::SESSION_TIMEOUT),
             heartbeat_interval: duration(Key::HEARTBEAT_INTERVAL),
             has_dead_letter_topic: !stored.get(Key::DEAD_LETTER_TOPIC).is_empty(),
-            extensions: config.extensions,
+            has_extensions: config.has_extensions,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Where a share group starts in a partition if it lacks [`Extension::EarlyStart`]. As in Kafka, the first fetch then
+//! Where a share group starts in a partition without `--group-extensions`. As in Kafka, the first fetch then
 //! decides, even for a topic that is newer than the subscription. Only a partition that is added to a known topic is
 //! read from its beginning.
 
@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use walrus_common::collections::CollectOrdered;
 use walrus_common::types::{Offset, PartitionId};
-use walrus_config::Extension;
 use walrus_metadata::state::State as Metadata;
 
 use super::{ShareEvent, ShareGroup, ShareHeartbeat, ShareMember, Start, Step};
@@ -20,7 +19,7 @@ impl ShareGroup {
     /// Returns the time until a member's next heartbeat. While it waits for a topic that it will read from the end, that
     /// time decides which records it skips. A shorter one than Kafka's would hide that the group needs `earliest`.
     pub(super) fn heartbeat_interval(&self, member: &ShareMember, metadata: &Metadata) -> Duration {
-        let skips_first_records = !self.settings.extensions.has(Extension::EarlyStart)
+        let skips_first_records = !self.settings.has_extensions
             && self.settings.start == Start::Latest
             && member.topics.iter().any(|topic| !metadata.topics.contains_key(topic));
         let interval = self.settings.heartbeat_interval;
@@ -34,8 +33,10 @@ impl ShareGroup {
     /// Returns the events that renew the member's subscriptions to the topics that were created after them. Their
     /// partitions then count as older than the subscriptions.
     pub(super) fn renew_subscriptions(&self, request: &ShareHeartbeat, metadata: &Metadata) -> Vec<ShareEvent> {
+        if self.settings.has_extensions {
+            return Vec::new();
+        }
         let member = request.member.as_ref().or_else(|| Some(self.members.get(&request.member_id)?.stored()));
-        let member = member.filter(|_| !self.settings.extensions.has(Extension::EarlyStart));
         let renew = |name: &String| {
             let topic = metadata.topics.get(name)?;
             let is_new = topic.id > *self.topics.get(name)?
@@ -48,7 +49,7 @@ impl ShareGroup {
     /// Returns true if this partition is assigned before it has a start offset.
     pub(super) fn starts_at_fetch(&self, topic: &str, id: PartitionId) -> bool {
         // A step has no offsets by time. For those, it makes little difference that a heartbeat decides.
-        !self.settings.extensions.has(Extension::EarlyStart)
+        !self.settings.has_extensions
             && !matches!(self.settings.start, Start::ByDuration(_))
             && self.topics.get(topic).is_some_and(|newest| id <= *newest)
     }
@@ -72,7 +73,7 @@ impl ShareGroup {
 impl Coordinator {
     /// Starts the partitions that this step is the first to fetch. After a failure, the next step tries again.
     pub(super) async fn start_fetched(&self, step: &Step) {
-        if self.context.config.groups.extensions.has(Extension::EarlyStart) {
+        if self.context.config.groups.has_extensions {
             return;
         }
         let starting = async {

@@ -99,6 +99,13 @@ impl Queue {
         acquired.iter().map(|it| (it.offsets.start.0..it.offsets.end.0, it.deliveries)).collect()
     }
 
+    /// Takes the first records, releases them and takes them again.
+    fn take_twice(&mut self, member: u64, count: u64) {
+        self.take(member, count);
+        self.ack(member, &[(0..count, Release)]);
+        assert_eq!(self.take(member, count), [(0..count, 2)]);
+    }
+
     /// Adds a partition, as if another node led it.
     fn with_other_partition(mut self) -> Self {
         self.apply([ShareEvent::Partition(OTHER, Some(Change::start_at(Offset(0))))]);
@@ -140,7 +147,8 @@ fn a_wrong_acknowledgement_changes_nothing() {
     assert_eq!(queue.ack(1, &[(7..9, Accept)]), Some(AckError::NotHeld(Offset(8))));
     assert_eq!(queue.ack(0, &[(0..1, Accept), (1..2, Renew)]), Some(AckError::RenewDisabled));
     assert_eq!(queue.log.len(), events);
-    assert_eq!([queue.ack(1, &[(7..8, Accept)]), queue.ack(1, &[(7..8, Accept)])], [None, None]);
+    assert_eq!([1, 1].map(|member| queue.ack(member, &[(7..8, Accept)])), [None, Some(AckError::NotHeld(Offset(7)))]);
+    assert_eq!([0, 0].map(|member| queue.ack(member, &[(0..1, Accept)])), [None, None], "before the start offset");
 }
 
 #[test]
@@ -188,26 +196,26 @@ fn a_released_record_waits_for_its_backoff_while_others_are_delivered() {
 #[test]
 fn a_last_delivery_is_alone_and_the_record_is_then_dead_or_discarded() {
     for (topic, dead) in [("letters", 2), ("", 0)] {
-        let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2"), (Key::DEAD_LETTER_TOPIC, topic)]);
-        queue.take(0, 3);
+        let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "3"), (Key::DEAD_LETTER_TOPIC, topic)]);
+        queue.take_twice(0, 3);
         queue.ack(0, &[(0..2, Release), (2..3, Reject)]);
-        assert_eq!([queue.take(0, 9), queue.take(1, 9)], [[(0..1, 2)], [(1..2, 2)]]);
+        assert_eq!([queue.take(0, 9), queue.take(1, 9)], [[(0..1, 3)], [(1..2, 3)]]);
         queue.step(0, 0, |step| step.closes = true);
         assert_eq!((queue.partition().unfinished(), queue.resources.dead.is_empty()), (1 + dead, dead == 0));
         assert_eq!(queue.take(0, 1), [(3..4, 1)]);
         assert_eq!(
             queue.partition().outcomes(),
-            Outcomes { released: 3, rejected: 1, exhausted: 1, ..Outcomes::default() }
+            Outcomes { released: 6, rejected: 1, exhausted: 1, ..Outcomes::default() }
         );
     }
 }
 
 #[test]
 fn a_member_that_holds_a_last_delivery_gets_nothing_from_any_partition() {
-    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2")]).with_other_partition();
-    queue.take(0, 1);
+    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "3")]).with_other_partition();
+    queue.take_twice(0, 1);
     queue.ack(0, &[(0..1, Release)]);
-    assert_eq!(queue.take(0, 9), [(0..1, 2)]);
+    assert_eq!(queue.take(0, 9), [(0..1, 3)]);
     queue = queue.replayed(None);
     assert_eq!([queue.take(0, 9), queue.take_other(0, None)], [[], []]);
     assert_eq!(queue.take_other(1, None), [(0..2, 1)], "other members go on");
@@ -218,22 +226,22 @@ fn a_member_that_holds_a_last_delivery_gets_nothing_from_any_partition() {
 
 #[test]
 fn a_busy_member_runs_out_of_records_to_take_a_last_delivery() {
-    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2")]).with_other_partition();
-    queue.take(0, 1);
+    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "3")]).with_other_partition();
+    queue.take_twice(0, 1);
     assert_eq!([0, 1].map(|member| queue.take_other(member, None)), [[(0..2, 1)], [(2..4, 1)]]);
     queue.ack(0, &[(0..1, Release)]);
     assert_eq!(queue.take(0, 1), [], "it holds records of the other partition");
     assert_eq!(queue.take(1, 1), [(1..2, 1)], "only one member has the turn");
     assert_eq!(queue.take_other(0, Some((0..2, Accept))), []);
-    assert_eq!(queue.take(0, 9), [(0..1, 2)]);
+    assert_eq!(queue.take(0, 9), [(0..1, 3)]);
     queue.ack(0, &[(0..1, Accept)]);
     assert_eq!(queue.take_other(0, None), [(4..6, 1)], "the turn has ended");
 }
 
 #[test]
 fn a_member_that_keeps_a_record_waits_only_briefly_for_a_last_delivery() {
-    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2")]);
-    queue.take(0, 2);
+    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "3")]);
+    queue.take_twice(0, 2);
     queue.ack(0, &[(1..2, Release)]);
     let mut counts = Vec::new();
     for _ in 0..7 {
@@ -241,13 +249,14 @@ fn a_member_that_keeps_a_record_waits_only_briefly_for_a_last_delivery() {
         queue.now += SECOND;
     }
     assert_eq!(counts, [0, 1, 1, 1, 1, 0, 1]);
-    assert_eq!(queue.take(1, 9), [(1..2, 2)]);
+    assert_eq!(queue.take(1, 9), [(1..2, 3)]);
 }
 
 #[test]
 fn a_last_delivery_in_a_later_partition_waits_for_the_rotation() {
-    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "2")]).with_other_partition();
+    let mut queue = Queue::new(&[(Key::DELIVERIES_MAX, "3")]).with_other_partition();
     queue.take_other(1, None);
+    assert_eq!(queue.take_other(1, Some((0..2, Release))), [(0..2, 2)]);
     queue.step(1, 0, |step| {
         step.partitions[0].0 = OTHER;
         step.closes = true;

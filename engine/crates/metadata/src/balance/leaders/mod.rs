@@ -34,11 +34,14 @@ struct Planner<'a> {
     topics: Vec<Vec<Vec<usize>>>,
     /// The number of partitions that each node leads.
     totals: Vec<usize>,
+    receives: &'a [bool],
     steps_left: usize,
 }
 
 /// Changes the leaders of `partitions` until no step is left or `steps_max` are taken. Returns the number of steps.
-pub(super) fn balance(nodes: usize, partitions: &mut [Led], steps_max: usize) -> usize {
+/// `receives` says for each node whether it may get further leaders.
+pub(super) fn balance(receives: &[bool], partitions: &mut [Led], steps_max: usize) -> usize {
+    let nodes = receives.len();
     let mut topics: BTreeMap<PartitionId, Vec<Vec<usize>>> = BTreeMap::new();
     let mut totals = vec![0; nodes];
     for (index, led) in partitions.iter().enumerate() {
@@ -46,7 +49,8 @@ pub(super) fn balance(nodes: usize, partitions: &mut [Led], steps_max: usize) ->
         totals[led.leader] += 1;
     }
 
-    let mut planner = Planner { partitions, topics: topics.into_values().collect(), totals, steps_left: steps_max };
+    let mut planner =
+        Planner { partitions, topics: topics.into_values().collect(), totals, receives, steps_left: steps_max };
     for topic in 0..planner.topics.len() {
         planner.repeat(|planner| planner.step_within(topic));
     }
@@ -69,20 +73,23 @@ impl Planner<'_> {
         }
     }
 
+    fn receivers(&self) -> impl Iterator<Item = usize> {
+        (0..self.receives.len()).filter(|node| self.receives[*node])
+    }
+
     /// Lowers the first term, if one node leads at least two more of the topic's partitions than another.
     fn step_within(&self, topic: usize) -> Option<Step> {
         let led = &self.topics[topic];
         let rank = |node: &usize| (led[*node].len(), self.totals[*node]);
         let from = (0..led.len()).max_by_key(rank)?;
-        let to = (0..led.len()).min_by_key(rank)?;
+        let to = self.receivers().min_by_key(rank)?;
         (led[from].len() >= led[to].len() + 2).then_some(Step { topic, from, to })
     }
 
     /// Lowers the second term without raising the first. A node that leads more in total leads more of some topic.
     fn step_across(&self) -> Option<Step> {
-        let nodes = 0..self.totals.len();
-        let from = nodes.clone().max_by_key(|node| self.totals[*node])?;
-        let to = nodes.min_by_key(|node| self.totals[*node])?;
+        let from = (0..self.totals.len()).max_by_key(|node| self.totals[*node])?;
+        let to = self.receivers().min_by_key(|node| self.totals[*node])?;
         let topic = self.topics.iter().position(|led| led[from].len() > led[to].len())?;
         (self.totals[from] >= self.totals[to] + 2).then_some(Step { topic, from, to })
     }

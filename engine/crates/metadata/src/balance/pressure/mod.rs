@@ -1,13 +1,14 @@
 //! Moves hot partitions off the nodes that are under [`Pressure`], by ending their open segments early.
 //!
 //! ```text
-//!  node         1     2     3     4     5
-//!  pressure    40    95    60    10    70
+//!  node         1     2     3     4     5     6
+//!  pressure    40    95    60    10    70    20
 //!  segment 7    L     F     F
-//!  segment 8    L           F     F            only the replica under pressure is replaced
+//!  segment 8    L           F     F                  the next listed set that has room
 //! ```
-//! **Invariants:** a replica moves only from a node under pressure to a node with room. No move lowers the number of a
-//! segment's replicas, or their spread over the racks. No segment ends before it is [large enough](is_large_enough).
+//! **Invariants:** a partition moves only if one of its nodes is under pressure, and only to nodes with room. No move
+//! lowers the number of a segment's replicas, or their spread over the racks. No segment ends before it is
+//! [large enough](is_large_enough).
 //!
 //! The last two hold whatever pressures the nodes report. See `docs/decisions/055-rotation-by-load.md`.
 
@@ -18,7 +19,7 @@ use walrus_common::collections::{CollectOrdered, SmallMap, SortCold};
 use walrus_common::types::{HandoverCause, NodeId, Pressure, Rotation};
 
 use super::{Leases, Plan, STEPS_MAX};
-use crate::placement::Ring;
+use crate::placement::{Records, Rules, replaced};
 use crate::state::{INTERNAL_TOPICS, PartitionInfo, Phase, SegmentAt, State};
 
 /// One plan takes about this fraction of its writes off a node. If it took all, it would only swap busy and idle nodes.
@@ -54,8 +55,15 @@ struct Candidate<'a> {
     is_moved: bool,
 }
 
-/// The nodes that have room, each with the pressure that the moves so far are expected to give it.
-type Receivers = SmallMap<NodeId, Pressure>;
+/// The state of one plan.
+struct Planner<'a> {
+    state: &'a State,
+    rules: Rules,
+    /// The usable nodes, each with the pressure that the moves so far are expected to give it.
+    expected: SmallMap<NodeId, Pressure>,
+    /// The nodes that have reported a high pressure.
+    givers: Vec<NodeId>,
+}
 
 /// Returns true if one node is under pressure and another has room. Otherwise [`plan`] has nothing to do.
 pub fn is_uneven(leases: &Leases) -> bool {
@@ -66,15 +74,15 @@ pub fn is_uneven(leases: &Leases) -> bool {
 /// Returns the handovers that relieve the nodes under pressure. Its cost does not depend on the idle partitions.
 pub fn plan(state: &State, leases: &Leases, hot: &[HotSegment]) -> Plan {
     let usable = leases.usable(state);
-    let ring = Ring::new(state, &usable);
-    let usable = usable.into_keys().map(|node_id| (node_id, leases.pressure(node_id)));
-    let (mut givers, others): (Vec<_>, Vec<_>) = usable.partition(|(_, pressure)| pressure.is_high());
-    givers.sort_cold_by_key(|(_, pressure)| Reverse(*pressure));
-    let mut receivers: Receivers = others.into_iter().filter(|(_, pressure)| pressure.leaves_room()).collect_ordered();
+    let usable = usable.keys().copied();
+    let expected: SmallMap<_, _> = usable.clone().map(|node_id| (node_id, leases.pressure(node_id))).collect_ordered();
+    let mut givers: Vec<NodeId> = usable.filter(|node_id| leases.pressure(*node_id).is_high()).collect();
+    givers.sort_cold_by_key(|node_id| Reverse(leases.pressure(*node_id)));
 
     let mut candidates: Vec<Candidate<'_>> = hot.iter().filter_map(|hot| Candidate::new(state, hot)).collect();
-    for (giver, _) in givers {
-        relieve(state, &ring, giver, &mut candidates, &mut receivers);
+    let mut planner = Planner { state, rules: Rules::default(), expected, givers: givers.clone() };
+    for giver in givers {
+        planner.relieve(giver, &mut candidates);
     }
 
     let mut plan = Plan::default();
@@ -84,48 +92,73 @@ pub fn plan(state: &State, leases: &Leases, hot: &[HotSegment]) -> Plan {
     plan
 }
 
-/// Replaces `giver` in some of its hottest segments.
-fn relieve(state: &State, ring: &Ring, giver: NodeId, candidates: &mut [Candidate<'_>], receivers: &mut Receivers) {
-    let mut held: Vec<&mut Candidate<'_>> = candidates.iter_mut().filter(|it| it.next.contains(&giver)).collect();
-    let total_bytes: u64 = held.iter().map(|it| it.recent_bytes).sum();
-    held.retain(|it| it.may_rotate);
-    let hottest_bytes = held.iter().map(|it| it.recent_bytes).max().unwrap_or(0);
+impl Planner<'_> {
+    /// Replaces `giver` in some of its hottest segments.
+    fn relieve(&mut self, giver: NodeId, candidates: &mut [Candidate<'_>]) {
+        let mut held: Vec<&mut Candidate<'_>> = candidates.iter_mut().filter(|it| it.next.contains(&giver)).collect();
+        let total_bytes: u64 = held.iter().map(|it| it.recent_bytes).sum();
+        held.retain(|it| it.may_rotate);
+        let hottest_bytes = held.iter().map(|it| it.recent_bytes).max().unwrap_or(0);
 
-    // Clients do not notice a new follower, and a segment that ends anyway costs no further rollover.
-    held.retain(|it| it.is_large_enough && it.recent_bytes >= hottest_bytes / HOT_DIVISOR);
-    held.sort_cold_by_key(|it| (it.next[0] == giver, !it.is_moved, Reverse(it.recent_bytes)));
+        // Clients do not notice a new follower, and a segment that ends anyway costs no further rollover.
+        held.retain(|it| it.is_large_enough && it.recent_bytes >= hottest_bytes / HOT_DIVISOR);
+        held.sort_cold_by_key(|it| (it.next[0] == giver, !it.is_moved, Reverse(it.recent_bytes)));
 
-    let mut shed_bytes = 0;
-    for candidate in held {
-        let Some(receiver) = best_receiver(state, ring, giver, &candidate.next, receivers) else { continue };
-        candidate.next.iter_mut().filter(|node_id| **node_id == giver).for_each(|node_id| *node_id = receiver);
-        candidate.is_moved = true;
+        let mut shed_bytes = 0;
+        for candidate in held {
+            let Some(next) = self.best_replicas(giver, candidate) else { continue };
 
-        // All of the giver's writes were enough to saturate a node, so the receiver is charged with its share of them.
-        // Otherwise every segment of this plan would go to the same node.
-        let share = Pressure::of(candidate.recent_bytes, total_bytes);
-        receivers.entry(receiver).and_modify(|pressure| *pressure = pressure.plus(share));
+            // All of the giver's writes were enough to saturate a node, so each receiver is charged with its share of
+            // them. Otherwise every segment of this plan would go to the same nodes.
+            let share = Pressure::of(candidate.recent_bytes, total_bytes);
+            for receiver in next.iter().filter(|node_id| !candidate.next.contains(node_id)) {
+                self.expected[receiver] = self.expected[receiver].plus(share);
+            }
+            candidate.next = next;
+            candidate.is_moved = true;
 
-        shed_bytes += candidate.recent_bytes;
-        if shed_bytes >= total_bytes / SHED_DIVISOR {
-            return;
+            shed_bytes += candidate.recent_bytes;
+            if shed_bytes >= total_bytes / SHED_DIVISOR {
+                return;
+            }
         }
     }
-}
 
-/// Returns the node with the most room that can replace `giver` in `replicas` without crowding a rack.
-fn best_receiver(
-    state: &State,
-    ring: &Ring,
-    giver: NodeId,
-    replicas: &[NodeId],
-    receivers: &Receivers,
-) -> Option<NodeId> {
-    let kept: Vec<NodeId> = replicas.iter().copied().filter(|node_id| *node_id != giver).collect();
-    let cost = |node_id| receivers.get(&node_id).copied().filter(|pressure| pressure.leaves_room());
-    // After a failure, a crowded rack is better than a missing replica. Mere pressure does not justify it.
-    let neighbours = |node_id| kept.iter().filter(|other| state.share_rack(**other, node_id)).count();
-    ring.choose(&kept, giver, cost).filter(|receiver| neighbours(*receiver) <= neighbours(giver))
+    /// Returns the best replicas without `giver` whose new nodes have room, starting with the leader.
+    fn best_replicas(&mut self, giver: NodeId, candidate: &Candidate<'_>) -> Option<Vec<NodeId>> {
+        let Planner { state, rules, expected, givers } = self;
+        let current = &candidate.next[..];
+        let rule = rules.get(state, current.len());
+        let has_room = |node_id: &NodeId| expected.get(node_id).is_some_and(|pressure| pressure.leaves_room());
+        let stays = |node_id: &NodeId| *node_id != giver && current.contains(node_id) && expected.contains_key(node_id);
+        let listed =
+            rule.listed_from(giver).filter(|set| set.iter().all(|node_id| stays(node_id) || has_room(node_id)));
+
+        // A backlog drains by itself, so the partition waits for a listed set. A lack of space lasts, and outranks the list.
+        let is_out_of_space = state.spaces.get(&giver).is_none_or(|space| space.pressure().is_high());
+        let others = rule.nodes_after(giver).filter(|to| is_out_of_space && !current.contains(to) && has_room(to));
+        let sets = listed.map(<[NodeId]>::to_vec).chain(others.map(|to| replaced(current, giver, to)));
+
+        let racks = state.leader_racks(&candidate.partition.topic, &state.topic_of(candidate.partition).config);
+        let leaders = state.in_first_rack(racks, expected.keys().copied());
+        let ranked = sets.filter_map(|mut set| {
+            // After a failure, a crowded rack is better than a missing replica. Mere pressure does not justify it.
+            let rank = Some(rule.rank(&set, Records { bytes: 0, holders: current }));
+            let rank = rank.filter(|rank| rank.spread <= rule.spread(current))?;
+
+            let may_lead = |at: &usize| set[*at] == current[0] || leaders.binary_search(&set[*at]).is_ok();
+            let order = |at: &usize| (set[*at] != current[0], expected.get(&set[*at]).copied());
+            let leader = (0..set.len()).filter(may_lead).min_by_key(order)?;
+            set.rotate_left(leader);
+
+            // A giver that stays would soon cost another move, and clients notice a new leader.
+            let pressed = set.iter().filter(|node_id| givers.contains(node_id)).count();
+            let added = || set.iter().filter(|node_id| !current.contains(node_id));
+            let fullest = added().map(|node_id| expected[node_id]).max();
+            Some(((rank, pressed, set[0] != current[0], fullest, added().count()), set))
+        });
+        ranked.min_by_key(|(key, _)| *key).map(|(_, set)| set)
+    }
 }
 
 impl<'a> Candidate<'a> {
@@ -137,6 +170,7 @@ impl<'a> Candidate<'a> {
 
         // A coordinator that moves has to load its log again, and all its clients wait for that.
         let may_rotate = !INTERNAL_TOPICS.contains(&&*partition.topic)
+            && partition.reassignment.is_none()
             && state.topic_of(partition).config.effective_rotation() != Rotation::Never;
         is_open.then(|| Candidate {
             partition,

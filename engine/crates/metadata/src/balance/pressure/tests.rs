@@ -4,8 +4,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::balance::tests::{carry_out, commit, leases};
-use crate::state::fixtures::{cluster_in_racks, create_topic};
+use crate::balance::evening::{self, Restraints};
+use crate::balance::tests::{carry_out, cluster_with_leader_racks, commit, leases};
+use crate::state::fixtures::{cluster_in_racks, create_topic, fill_disks};
 use crate::state::{Closing, Command};
 
 const MIB: u64 = 1 << 20;
@@ -30,6 +31,7 @@ fn create(state: &mut State, name: &str, partitions: u32, rotation: Rotation) {
 
 fn six_nodes(partitions: u32) -> State {
     let mut state = cluster_in_racks(&[""; 6]);
+    fill_disks(&mut state, &[]);
     create(&mut state, "t", partitions, Rotation::Load);
     state
 }
@@ -66,9 +68,33 @@ fn after(percents: [u64; 6], rates: &[u64]) -> Vec<Vec<u64>> {
 }
 
 #[test]
-fn only_the_replicas_under_pressure_move_and_they_go_where_there_is_most_room() {
+fn a_partition_moves_to_the_listed_set_with_most_room_and_keeps_its_leader_if_it_can() {
     assert_eq!(after([100, 100, 100, 0, 0, 0], &[100]), [[4, 5, 6]]);
-    assert_eq!(after([89, 90, 0, 50, 20, 70], &[100]), [[1, 5, 3]]);
+    assert_eq!(after([89, 90, 0, 50, 20, 70], &[100]), [[1, 4, 3]]);
+    assert_eq!(after([89, 90, 0, 50, 20, 10], &[100]), [[1, 5, 6]]);
+    assert_eq!(after([0, 0, 90, 60, 60, 60], &[100]), [[1, 2, 3]]);
+}
+
+#[test]
+fn only_a_lack_of_space_takes_a_partition_off_the_list() {
+    for (full, replicas) in [(&[][..], [[1, 2, 3]]), (&[2], [[1, 5, 3]])] {
+        let mut state = six_nodes(1);
+        fill_disks(&mut state, full);
+        let hot = reports(&state, &[100]);
+        rotate(&mut state, &[0, 100, 0, 60, 0, 60], &hot);
+        assert_eq!(replica_sets(&state), replicas);
+    }
+}
+
+#[test]
+fn pressure_moves_a_leader_only_within_its_rack() {
+    for (percents, leader) in [([0, 0, 100, 0, 0, 0], 4), ([0, 0, 100, 60, 0, 0], 3)] {
+        let mut state = cluster_with_leader_racks();
+        create(&mut state, "t", 1, Rotation::Load);
+        let hot = reports(&state, &[100]);
+        rotate(&mut state, &percents, &hot);
+        assert_eq!(replica_sets(&state)[0][0], leader);
+    }
 }
 
 #[test]
@@ -80,8 +106,8 @@ fn nothing_moves_without_pressure_or_without_room() {
 
 #[test]
 fn a_node_gives_up_a_follower_before_a_leader_unless_that_would_not_help() {
-    assert_eq!(after([60, 100, 60, 60, 60, 0], &[50, 100]), [[1, 6, 3], [2, 3, 4]]);
-    assert_eq!(after([60, 100, 60, 60, 60, 0], &[10, 100]), [[1, 2, 3], [6, 3, 4]]);
+    assert_eq!(after([60, 100, 60, 60, 10, 0], &[50, 100]), [[1, 5, 6], [2, 3, 4]]);
+    assert_eq!(after([60, 100, 60, 60, 10, 0], &[10, 100]), [[1, 2, 3], [6, 4, 3]]);
 }
 
 #[test]
@@ -100,12 +126,12 @@ fn internal_and_fixed_topics_stay() {
 fn an_ordinary_rollover_keeps_the_new_followers_and_outdates_the_report() {
     let mut state = six_nodes(1);
     let hot = reports(&state, &[100]);
-    rotate(&mut state, &[0, 100, 0, 60, 60, 0], &hot);
+    rotate(&mut state, &[0, 100, 0, 0, 60, 60], &hot);
 
     let hot = reports(&state, &[100]);
     let calm = under(&state, &[0; 6]);
     commit(&mut state, &calm, Command::SealAndOpen { closings: vec![Closing::new(hot[0].segment, 1, 1)], at_ms: 0 });
-    assert_eq!(replica_sets(&state), [[1, 6, 3]]);
+    assert_eq!(replica_sets(&state), [[1, 4, 3]]);
     assert_eq!(rotate(&mut state, &[100, 0, 0, 0, 0, 0], &hot), 0);
 }
 
@@ -116,9 +142,13 @@ fn a_topic_that_always_rotates_passes_over_the_nodes_under_pressure_and_is_not_b
     let squeezed = under(&state, &[0, 90, 0, 100, 0, 0]);
     let closings = vec![Closing::new(report(state.named("t"), 1).segment, 1, 1)];
     commit(&mut state, &squeezed, Command::SealAndOpen { closings, at_ms: 0 });
-    assert_eq!(replica_sets(&state), [[3, 5, 6]]);
+    assert_eq!(replica_sets(&state), [[3, 6, 5]]);
 
-    let evening_out = |leases: &Leases| crate::balance::plan_handovers(&state, leases, false).handovers.len();
+    let evening_out = |leases: &Leases| {
+        let without_room = leases.without_room(&state);
+        let restraints = Restraints { without_room, skips_rotating: true, ..Restraints::default() };
+        evening::plan(&state, leases, &restraints).handovers.len()
+    };
     assert_eq!([&squeezed, &under(&state, &[0; 6])].map(evening_out), [0, 1]);
 }
 
@@ -143,6 +173,7 @@ fn two_hundred_nodes_with_100_000_partitions_settle_without_herding() {
     const SPEED: u64 = 1000;
     const BACKLOG_MAX: u64 = 8 * SPEED;
     let mut state = cluster_in_racks(&[""; NODES]);
+    fill_disks(&mut state, &[]);
     (0..10).for_each(|topic| create(&mut state, &format!("t{topic}"), 10_000, Rotation::Load));
     // 1,000 partitions need 60% of all disks' speed, and begin on a quarter of the nodes.
     let rates: Vec<u64> = (0..4000).map(|at| if at % 200 < 50 { 10 + at * 7 % 61 } else { 0 }).collect();
@@ -171,9 +202,13 @@ fn two_hundred_nodes_with_100_000_partitions_settle_without_herding() {
             moves += rotate(&mut state, &percents, &hot);
         }
         let gain = inflows(&state).into_iter().zip(before).map(|(after, before)| after.saturating_sub(before)).max();
-        assert!(gain < Some(SPEED / 2), "a node has received {gain:?} in round {round}");
+        // A partition keeps its leader if a listed set allows it, so the neighbours of the busy nodes get the most.
+        assert!(gain < Some(SPEED * 3 / 4), "a node has received {gain:?} in round {round}");
     }
     assert!(moves < 3000, "{moves} segments were added");
+    let segments = state.partitions.values().flat_map(|partition| &partition.segments);
+    let sets: BTreeSet<BTreeSet<NodeId>> = segments.map(|segment| segment.nodes().collect()).collect();
+    assert!(sets.len() <= 2 * NODES, "{} replica sets", sets.len());
 }
 
 proptest! {
@@ -187,7 +222,7 @@ proptest! {
             for (old, new) in before.iter().zip(replica_sets(&state)) {
                 let racks: BTreeSet<_> = new.iter().map(|id| state.rack(NodeId(*id))).collect();
                 prop_assert_eq!((new.len(), racks.len()), (3, 3));
-                prop_assert!(old.iter().all(|id| new.contains(id) || percents[*id as usize - 1] >= 90));
+                prop_assert!(*old == new || old.iter().any(|id| !new.contains(id) && percents[*id as usize - 1] >= 90));
                 prop_assert!(new.iter().all(|id| old.contains(id) || percents[*id as usize - 1] <= 50));
             }
         }

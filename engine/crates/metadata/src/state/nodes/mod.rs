@@ -101,6 +101,7 @@ impl State {
         }
         if !same {
             self.leaving.remove(&node_id);
+            self.spaces.remove(&node_id);
         }
         // The node is back, with or without its old disk, so it is no longer dead.
         self.declared_dead.remove(&node_id);
@@ -135,6 +136,7 @@ impl State {
         }
         self.nodes.remove(&node_id);
         self.throttles.nodes.remove(&node_id);
+        self.spaces.remove(&node_id);
         self.partitions.record_change_of_all();
         self.finalize_security();
         self.settle_defaults();

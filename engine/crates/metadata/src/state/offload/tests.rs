@@ -102,6 +102,7 @@ fn eviction_keeps_the_log_start_and_stops_at_the_manifest_and_at_open_transactio
     fixture.state.named_mut("t").transactions = Some(bounds);
     fixture.offload(40, 40);
     assert_eq!(fixture.offsets(), (0, 30, true));
+    assert_eq!(fixture.info().segments.len(), 2, "an evicted segment takes no metadata, and no repair copies it");
 }
 
 #[test]

@@ -160,9 +160,13 @@ impl Partitions {
     }
 
     fn end_edit(&mut self) {
-        if let Some(id) = self.editing.take() {
-            self.totals.add(&self.by_id[&id]);
+        let Some(id) = self.editing.take() else { return };
+        let partition = self.by_id.get_mut(&id).expect("an edit ends before its partition is removed");
+        // Many commands can remove the last replica that a reassignment waits for, and they all pass through here.
+        if partition.has_completed_reassignment() {
+            Arc::make_mut(partition).reassignment = None;
         }
+        self.totals.add(partition);
     }
 
     fn record_change(&mut self, id: PartitionId) {

@@ -103,10 +103,20 @@ pub(super) async fn read(
     // so that they do not queue behind consumers.
     let is_backfill =
         request.reader != Reader::Internal && (entry.sealed_count.is_some() || lag_bytes > BACKFILL_LAG_BYTES);
-    drop(entry);
+
+    // Refuse a batch that could not be sent before loading it, because that alone could exceed the node's memory.
+    let limit_bytes =
+        budget.reply_bytes_max.max(if request.reader == Reader::Internal { request.reply_bytes_max } else { 0 });
+    let (segment, index) = (entry.segment.filter(|_| request.max_records > 0), next_offset - entry.base_offset);
+
     let access = if request.zero_copy { Access::ZeroCopy } else { Access::Blocking };
     let partition = Arc::clone(partition);
-    read_on_pool(budget, is_backfill, move |decoder| read_local(&partition, request, access, decoder)).await
+    let read =
+        move |decoder: &mut Decoder| match segment.as_ref().and_then(|it| it.batch_bytes_above(index, limit_bytes)) {
+            Some(bytes) => Err(SourceError::TooLarge { bytes }),
+            None => read_local(&partition, request, access, decoder),
+        };
+    read_on_pool(budget, is_backfill, read).await
 }
 
 /// Runs a read on the blocking thread pool, once the budget allows it. Repeats it if it needs a larger decoder.

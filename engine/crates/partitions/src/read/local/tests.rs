@@ -1,8 +1,8 @@
 //! Tests of waiting and queueing in local reads.
 
-use walrus_common::platform::memory::MemoryLimit;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
+use walrus_config::Config;
 use walrus_store::{Observer, SegmentSpec, SplitPolicy, Store, StoreConfig, Submitted};
 
 use super::*;
@@ -39,7 +39,7 @@ fn led(store: &Store) -> (Arc<Partition>, Segment) {
 }
 
 async fn read(partition: &Arc<Partition>, request: ReadRequest) -> Result<Records, SourceError> {
-    super::read(&ReadBudget::new(MemoryLimit::ASSUMED), partition, request).await
+    super::read(&ReadBudget::new(&Config::default()), partition, request).await
 }
 
 fn ten_from(offset: u64) -> ReadRequest {
@@ -71,7 +71,7 @@ async fn backfills_queue_without_delaying_consumers_of_the_open_segment() {
     segment.try_append(&[&vec![7; 200_000]], SplitPolicy::AllOrNone).expect("appended");
     segment.wait_local_end(1).await.expect("written");
     segment.commit(1);
-    let budget = ReadBudget::new(MemoryLimit::ASSUMED);
+    let budget = ReadBudget::new(&Config::default());
     let others = budget.backfills.try_acquire_many(BACKFILLS_MAX as u32).expect("none is in use");
     assert_eq!(super::read(&budget, &partition, ten_from(0)).await.expect("a record").count, 1);
     partition.change(|chain| {

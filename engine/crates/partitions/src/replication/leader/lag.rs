@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_client::protocol::metrics::PeerLink;
 use walrus_common::collections::SmallMap;
+use walrus_common::platform::net;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_peer::backoff::Backoff;
 use walrus_store::Segment;
@@ -64,6 +66,11 @@ impl Queues {
 }
 
 impl LedSegments {
+    /// Returns how many bytes have been sent to all followers since this node started.
+    pub(crate) fn sent_bytes(&self) -> u64 {
+        self.queues.0.lock().values().map(|queue| queue.sent_bytes()).sum()
+    }
+
     /// Determines which followers are late. Call it about once per second.
     ///
     /// A node that is late in one segment counts as late in all, because they share its network link and its disk. If
@@ -78,6 +85,21 @@ impl LedSegments {
             let longest = behind.map(|(_, leading)| leading.time_behind(node_id, now)).max();
             queue.is_late.store(longest >= Some(backoff.scale(LATE_AFTER)), Ordering::Relaxed);
         }
+    }
+
+    /// Returns the state of the replication streams that are connected.
+    pub fn links(&self) -> Vec<PeerLink> {
+        let link = |(node_id, queue): (NodeId, Arc<ReplicaQueue>)| {
+            let (stream, unsent_bytes) = queue.unsent()?;
+            let socket = net::send_state(stream.socket());
+            Some(PeerLink {
+                node_id,
+                round_trip_us: socket.map(|socket| socket.round_trip.as_micros() as u64),
+                queued_bytes: unsent_bytes as u64 + socket.map_or(0, |socket| socket.unacknowledged_bytes),
+            })
+        };
+        let queues = self.queues.0.lock().clone();
+        queues.into_iter().filter_map(link).collect()
     }
 
     /// Returns the disconnected followers, which lag in all their segments, and where each of the others lags.

@@ -12,13 +12,15 @@
 
 mod follower_progress;
 mod lag;
+mod stalls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::Notify;
 #[cfg(feature = "sim")]
 use walrus_common::sim::steps::Step;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
@@ -50,6 +52,9 @@ pub struct LedSegment {
     /// The followers' queues, in the order of `Progress::followers`.
     queues: Vec<Arc<ReplicaQueue>>,
     progress: Mutex<Progress>,
+    /// See [`LedSegment::update_backlog`].
+    is_backlogged: AtomicBool,
+    backlog_ended: Notify,
 }
 
 /// The replicated segments that this node leads.
@@ -99,8 +104,8 @@ struct Progress {
     followers: Vec<ReplicaProgress>,
     /// A commit is being held back because the lease had expired.
     held: bool,
-    /// The high watermark at which `waiting` first found uncommitted records, and the time of that call.
-    stuck: Option<(u64, Instant)>,
+    committed: u64,
+    wait: Option<stalls::Wait>,
 }
 
 /// What to send next to a follower that is catching up.
@@ -134,9 +139,20 @@ impl LedSegment {
             submitted: 0,
             followers: queues.iter().map(|_| ReplicaProgress::new()).collect(),
             held: false,
-            stuck: None,
+            committed: 0,
+            wait: None,
         };
-        LedSegment { at, replicas, needed, lease, activity, queues, progress: Mutex::new(progress) }
+        LedSegment {
+            at,
+            replicas,
+            needed,
+            lease,
+            activity,
+            queues,
+            progress: Mutex::new(progress),
+            is_backlogged: AtomicBool::new(false),
+            backlog_ended: Notify::new(),
+        }
     }
 
     /// Announces the segment to its followers. Must precede the first batch.
@@ -157,6 +173,7 @@ impl LedSegment {
             progress.followers[index].pause();
             self.may_lag(index, &mut progress.followers[index]);
             self.queues[index].push_message(&self.open_message(segment, None));
+            self.update_backlog(&progress);
         }
     }
 
@@ -181,25 +198,28 @@ impl LedSegment {
         // A restarted follower does not know the high watermark, and an idle partition sends no batch to carry it.
         follower.commit_due = true;
         self.queues[index].push_commit(self.at);
+        self.update_backlog(&progress);
     }
 
     /// Stops sending to a follower until it reports a position again.
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(crate) fn pause_follower(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
-            let follower = &mut self.progress.lock().followers[index];
-            follower.pause();
-            self.may_lag(index, follower);
+            let mut progress = self.progress.lock();
+            progress.followers[index].pause();
+            self.may_lag(index, &mut progress.followers[index]);
+            self.update_backlog(&progress);
         }
     }
 
     /// Stops sending to a follower whose replica has failed, for example in a write or fsync.
     pub(crate) fn on_replica_failed(&self, node_id: NodeId) {
         if let Some(index) = self.index_of(node_id) {
-            let follower = &mut self.progress.lock().followers[index];
-            follower.fail();
+            let mut progress = self.progress.lock();
+            progress.followers[index].fail();
             self.activity.notify(Watcher::FailedReplicas);
-            self.may_lag(index, follower);
+            self.may_lag(index, &mut progress.followers[index]);
+            self.update_backlog(&progress);
         }
     }
 
@@ -215,9 +235,10 @@ impl LedSegment {
         let Some(index) = self.index_of(node_id) else { return Next::Nothing };
         let mut progress = self.progress.lock();
         let submitted = progress.submitted;
-        let follower = &mut progress.followers[index];
+        progress.followers[index].go_live_if_caught_up(submitted);
+        self.update_backlog(&progress);
 
-        follower.go_live_if_caught_up(submitted);
+        let follower = &progress.followers[index];
         match follower.state() {
             FollowerState::CatchingUp => Next::From(follower.next()),
             FollowerState::Live | FollowerState::Unavailable => Next::Nothing,
@@ -227,8 +248,9 @@ impl LedSegment {
     /// Makes a follower catch up from record `from` on, because the queued batch that starts there was not sent.
     pub(crate) fn rewind(&self, node_id: NodeId, from: u64) {
         let Some(index) = self.index_of(node_id) else { return };
-        let follower = &mut self.progress.lock().followers[index];
-        if follower.rewind(from) {
+        let mut progress = self.progress.lock();
+        if progress.followers[index].rewind(from) {
+            self.update_backlog(&progress);
             self.queues[index].push_lagging(self.at.uid);
         }
     }
@@ -238,10 +260,10 @@ impl LedSegment {
         let Some(index) = self.index_of(node_id) else { return false };
         let mut progress = self.progress.lock();
         let submitted = progress.submitted;
-        let follower = &mut progress.followers[index];
+        progress.followers[index].record_catch_up(from..to, submitted);
+        self.update_backlog(&progress);
 
-        follower.record_catch_up(from..to, submitted);
-        follower.state() == FollowerState::CatchingUp
+        progress.followers[index].state() == FollowerState::CatchingUp
     }
 
     /// Handles a follower's acknowledgement of all records below `stored`. If that clears its suspect state, returns
@@ -278,26 +300,6 @@ impl LedSegment {
         if progress.held {
             self.advance_high_watermark(&mut progress, segment);
         }
-    }
-
-    /// Returns how long uncommitted records have waited without the high watermark advancing, or `None` if there are
-    /// none. The time counts from the first call that saw the current high watermark.
-    ///
-    /// Records that are appended but not yet submitted count as waiting too. A stalled local write blocks further
-    /// submissions, so the stall would otherwise go unnoticed.
-    pub(crate) fn waiting(&self, segment: &Segment) -> Option<Duration> {
-        let assigned = segment.next_index();
-        let committed = segment.committed();
-        let mut progress = self.progress.lock();
-        if assigned <= committed {
-            progress.stuck = None;
-            return None;
-        }
-
-        let now = Instant::now();
-        let since = progress.stuck.filter(|(at, _)| *at == committed).map_or(now, |(_, since)| since);
-        progress.stuck = Some((committed, since));
-        Some(now - since)
     }
 
     /// Returns the longest time for which any follower has been disconnected.
@@ -382,6 +384,8 @@ impl LedSegment {
             self.at.uid
         );
         segment.commit(high_watermark);
+        progress.committed = high_watermark;
+        self.update_backlog(progress);
         #[cfg(feature = "sim")]
         segment.trace_step(Step::Ack { to: high_watermark });
 
@@ -403,6 +407,10 @@ impl LedSegment {
 impl Observer for LedSegment {
     fn demand(&self) -> Demand {
         if self.queues.iter().all(|queue| queue.can_send_files()) { Demand::BufferedOrLent } else { Demand::Buffered }
+    }
+
+    fn is_backlogged(&self) -> bool {
+        self.is_backlogged.load(Ordering::Acquire)
     }
 
     fn submitted(&self, segment: &Segment, batch: &Submitted) {
@@ -430,6 +438,7 @@ impl Observer for LedSegment {
             }
         }
 
+        self.update_backlog(&progress);
         drop(progress);
         self.queues.iter().for_each(|queue| queue.send_due());
     }

@@ -1,5 +1,10 @@
 //! Tests of the leader's progress tracking and commit decisions.
 
+use std::collections::BTreeSet;
+use std::pin::pin;
+
+use futures_util::FutureExt;
+use tokio::time::{Instant, advance};
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_peer::backoff::Backoff;
 use walrus_store::disk::faulty::{Fault, FaultDisk};
@@ -131,6 +136,107 @@ fn a_suspect_replica_is_cleared_while_appends_continue() {
     segment.wait_local_end_blocking(10).unwrap();
     assert_eq!(leading.on_acknowledged(segment, NodeId(2), 4), None, "it may once have acknowledged the fifth");
     assert_eq!(leading.on_acknowledged(segment, NodeId(2), 5), Some((5, 77)), "it cannot have lost later records");
+}
+
+/// Appends one record, and waits until it is stored locally.
+fn append(segment: &Segment, leading: &LedSegment) {
+    segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
+    segment.wait_local_end_blocking(segment.next_index()).unwrap();
+    while leading.progress.lock().stored_here < segment.next_index() {
+        std::thread::yield_now();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_are_stalled_only_while_no_quorum_makes_progress() {
+    let Fixture { segment, leading, .. } = &led(Durability::PageCache, 3, 4);
+    let began = Instant::now();
+    let stalled_s = |failed: &[u64]| {
+        leading.stalled(segment, began, &failed.iter().copied().map(NodeId).collect()).map(|time| time.as_secs())
+    };
+    let progress = |node: usize| leading.queues[node - 2].record_progress(Instant::now());
+    (2..=4).for_each(|node| leading.on_position(NodeId(node), 0, 0));
+    assert_eq!(stalled_s(&[]), None);
+
+    append(segment, leading);
+    assert_eq!(stalled_s(&[]), Some(0));
+    advance(Duration::from_secs(4)).await;
+    progress(2);
+    assert_eq!(stalled_s(&[]), Some(4), "two followers are needed");
+
+    advance(Duration::from_secs(1)).await;
+    progress(3);
+    assert_eq!(stalled_s(&[]), Some(1), "the slower one of the quorum counts");
+    assert_eq!(stalled_s(&[2]), Some(5), "a node that has given up does not count");
+
+    leading.on_acknowledged(segment, NodeId(2), 1);
+    assert_eq!(stalled_s(&[2]), Some(0), "a follower that has the records needs no progress");
+    leading.pause_follower(NodeId(3));
+    assert_eq!(stalled_s(&[]), Some(5), "a follower that rejects this segment works only on others");
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_on_other_segments_counts_for_a_limited_time_once_the_records_are_sent() {
+    let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 3);
+    let stalled_s_after = async |seconds| {
+        advance(Duration::from_secs(seconds)).await;
+        leading.queues[0].record_progress(Instant::now());
+        leading.stalled(segment, Instant::now(), &BTreeSet::new()).unwrap().as_secs()
+    };
+    leading.on_position(NodeId(2), 0, 0);
+    // This follower never answers again.
+    leading.on_position(NodeId(3), 0, 0);
+    append(segment, leading);
+    assert_eq!([stalled_s_after(0).await, stalled_s_after(100).await], [0, 0], "the record waits for its turn");
+
+    leading.record_catch_up(NodeId(2), 0, 1);
+    assert_eq!([stalled_s_after(29).await, stalled_s_after(1).await], [0, 130]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_behind_a_local_write_depend_on_the_local_disk() {
+    let Fixture { disk, segment, leading, .. } = &led(Durability::Synced, 2, 3);
+    append(segment, leading);
+    let hanging = disk.hang();
+    segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
+    while leading.progress.lock().submitted < 2 {
+        std::thread::yield_now();
+    }
+    for node in [2, 3].map(NodeId) {
+        leading.on_position(node, 2, 0);
+        leading.on_acknowledged(segment, node, 2);
+    }
+    segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
+
+    let began = Instant::now();
+    leading.waiting(segment);
+    advance(Duration::from_secs(3)).await;
+    leading.queues.iter().for_each(|queue| queue.record_progress(Instant::now()));
+    let stalled_s = |disk_at| leading.stalled(segment, disk_at, &BTreeSet::new()).unwrap().as_secs();
+    assert_eq!([stalled_s(began), stalled_s(Instant::now())], [3, 0]);
+    drop(hanging);
+}
+
+/// The queues have no connection, so every batch overflows them.
+#[test]
+fn appends_wait_while_a_quorum_needs_a_follower_that_is_catching_up() {
+    let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 3);
+    append(segment, leading);
+    assert!(!segment.is_backlogged(), "no follower can catch up, which is for the watchdog to handle");
+
+    leading.on_position(NodeId(2), 0, 0);
+    leading.on_position(NodeId(3), 0, 0);
+    let mut waiting = pin!(leading.wait_for_followers(segment));
+    assert!(segment.is_backlogged() && waiting.as_mut().now_or_never().is_none());
+
+    leading.record_catch_up(NodeId(2), 0, 1);
+    assert!(!segment.is_backlogged() && waiting.now_or_never().is_some(), "one follower is enough");
+
+    leading.on_acknowledged(segment, NodeId(2), 1);
+    leading.pause_follower(NodeId(2));
+    assert!(!segment.is_backlogged(), "without uncommitted records, nothing would end the wait");
+    append(segment, leading);
+    assert!(segment.is_backlogged());
 }
 
 /// The leader's disk stalls. The followers commit the submitted records, and later records wait.

@@ -20,7 +20,7 @@ async fn granted_after(delay: Duration) -> Result<Duration, Rejection> {
 
 /// Renews a lease indefinitely, with requests that take `delay(number)`.
 async fn keep(mut renewal: Renewal, delay: impl Fn(u32) -> Duration) {
-    for number in 0.. {
+    for number in 0..u32::MAX {
         while renewal.next().await != Event::Due {}
         renewal.send(granted_after(delay(number)));
     }

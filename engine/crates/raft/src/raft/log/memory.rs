@@ -35,7 +35,6 @@ pub(super) struct Log {
     pub(super) queue: Operations,
     pub(super) waiting: Vec<Waiter>,
     pub(super) stopping: bool,
-    pub(super) failed: bool,
     pub(super) capacity_bytes: usize,
 }
 

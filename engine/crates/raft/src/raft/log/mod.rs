@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, SetOnce};
 use walrus_common::collections::SmallMap;
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::NodeId;
@@ -53,6 +53,8 @@ struct Shared {
     /// Detects stalled writes to the file.
     writes: Arc<StallDetector>,
     writer: Mutex<Option<JoinHandle<()>>>,
+    /// Set when a write fails. The file is then in an unknown state, so nothing more is written.
+    failure: SetOnce<MetadataError>,
 }
 
 impl Shared {
@@ -85,11 +87,22 @@ impl RaftLog {
             election_timer: ElectionTimer::default(),
             writes: Arc::default(),
             writer: Mutex::new(None),
+            failure: SetOnce::new(),
         });
         let writer = Writer { shared: Arc::clone(&shared), file };
         *shared.writer.lock() =
             writer.start().map_err(|error| MetadataError::io("start the writer of", path, error))?;
         Ok(RaftLog { shared })
+    }
+
+    /// Returns true if a write has failed. Only a restart makes the log usable again.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.shared.failure.initialized()
+    }
+
+    /// Completes with the cause when a write has failed.
+    pub(crate) async fn failed(&self) -> &MetadataError {
+        self.shared.failure.wait().await
     }
 
     /// Returns true if no vote and no entry was ever written.
@@ -108,14 +121,9 @@ impl RaftLog {
         self.log().purged.map_or(0, |id| id.index)
     }
 
-    /// Returns true if a write is in progress and none completes. See [`StallDetector::is_stalled`].
-    pub(crate) fn is_stalled(&self, now: Instant, backlog_bytes: u64) -> bool {
-        self.shared.writes.is_stalled(now, backlog_bytes)
-    }
-
-    /// See [`StallDetector::longest_wait`].
-    pub(crate) fn longest_wait(&self, now: Instant) -> Duration {
-        self.shared.writes.longest_wait(now)
+    /// See [`StallDetector::time_without_progress`].
+    pub(crate) fn time_without_progress(&self, now: Instant) -> Duration {
+        self.shared.writes.time_without_progress(now)
     }
 
     /// Returns the index of the last entry, or 0.

@@ -8,6 +8,7 @@ use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
 use super::Shared;
+use crate::MetadataError;
 use crate::raft::log::file::{LogFile, Operations};
 use crate::raft::types::TypeConfig;
 
@@ -64,9 +65,9 @@ impl Writer {
         let (result, more) = self.write(&operations);
         drop(guard);
         let failed = result.as_ref().err().map(|error| (error.kind(), error.to_string()));
-        if let Some((_, error)) = &failed {
-            tracing::error!(%error, "failed to write the metadata log; restart the broker");
-            self.shared.log.lock().failed = true;
+        if let Err(error) = result {
+            // The first failure is the cause of all later ones, so it is the one to keep.
+            let _ = self.shared.failure.set(MetadataError::io("write", self.file.path(), error));
         }
         for waiter in waiting.into_iter().chain(more) {
             waiter.notify(match &failed {
@@ -94,8 +95,8 @@ impl Writer {
     /// Writes a group. If that needs a checkpoint, also returns the waiters that queued meanwhile, because the
     /// checkpoint covers them.
     fn write(&mut self, operations: &Operations) -> (io::Result<()>, Vec<Waiter>) {
-        if self.shared.log.lock().failed {
-            let error = io::Error::other("the metadata log failed earlier; restart the broker");
+        if self.shared.failure.initialized() {
+            let error = io::Error::other("the metadata log failed earlier");
             return (Err(error), Vec::new());
         }
         match self.file.append(operations) {

@@ -144,14 +144,14 @@ impl Entry {
 
     /// Records the result of a read that followed [`Entry::watch`]. If the read has reached the end without finding a
     /// record, the entry becomes idle, and later fetches reuse its offsets. That requires `had_capacity`: a read for a
-    /// full response neither looks for records nor checks the fetch offset.
+    /// full response neither looks for records nor checks the fetch offset. A forwarded read is never reused.
     pub(super) fn record_read(&mut self, found: &PartitionData, had_capacity: bool) {
         let is_at_end =
             found.code == Code::None && found.records.is_empty() && !found.is_truncated(self.position.isolation);
         // Do not reuse a result whose last stable offset is unknown. It becomes known when the transaction indexes are
         // loaded, which does not change the partition's version, so the entry would keep reporting −1.
         let is_complete = had_capacity && found.offsets.last_stable_offset >= 0;
-        self.idle = (is_at_end && is_complete).then_some(found.offsets);
+        self.idle = (is_at_end && is_complete && found.at_leader.is_none()).then_some(found.offsets);
         self.unread = None;
     }
 

@@ -11,6 +11,7 @@ use crate::kafka::errors::Code;
 use crate::kafka::leaders;
 use crate::kafka::leaders::Hints;
 use crate::kafka::messages::topics::MetadataResponseBroker;
+use crate::kafka::old_routes::OldRoutes;
 use crate::kafka::produce::PendingProduces;
 
 /// From this version on, a response has the addresses of the leaders.
@@ -27,9 +28,9 @@ pub(super) fn is_any_misdirected(state: &FetchState, found: &Found) -> bool {
 }
 
 /// Catches up with the cluster, and returns true if this node is the new leader of a rejected partition.
-pub(super) async fn has_gained_any(broker: &Broker, state: &FetchState, found: &Found) -> bool {
+pub(super) async fn has_gained_any(broker: &Broker, state: &FetchState, found: &Found, old_routes: OldRoutes) -> bool {
     let before = misdirected(state, found).count();
-    leaders::catch_up(&broker.log).await;
+    leaders::catch_up(&broker.log, old_routes).await;
     misdirected(state, found).count() < before
 }
 

@@ -10,9 +10,11 @@
 
 mod entry;
 pub mod find;
+mod forward;
 mod hints;
 mod holes;
 pub mod min_bytes;
+mod pace;
 pub mod read;
 mod referral;
 mod response;
@@ -20,6 +22,7 @@ mod session;
 pub mod state;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -28,10 +31,12 @@ use walrus_common::types::Offset;
 use walrus_context::access::quotas::QuotaKind;
 use walrus_context::budget::Budget;
 use walrus_partitions::fetched_bytes::{Distance, Hop};
-use walrus_partitions::read::Reader;
+use walrus_partitions::partition::Route;
+use walrus_partitions::read::{ConsumerOffsets, Reader};
 
 use self::entry::Slot;
 use self::find::Finder;
+use self::forward::Reports;
 pub(super) use self::read::code_of;
 use self::read::{PartitionData, read};
 pub(super) use self::referral::Referrals;
@@ -44,6 +49,7 @@ use super::connection::Connection;
 use super::errors::Code;
 use super::leader_wait::LeaderWait;
 use super::messages::records::{FetchRequest, FetchResponse};
+use super::old_routes::OldRoutes;
 use super::produce::PendingProduces;
 use super::request::Request;
 use crate::connection::{Channel, Close};
@@ -58,7 +64,7 @@ const ROLLOVER_TIMEOUT: Duration = Duration::from_millis(200);
 const SCARCE_REPLY_BYTES: usize = 512 << 10;
 /// The longest that an empty response is held back if its fetch had no memory to wait for records.
 const UNCHARGED_PAUSE_MAX: Duration = Duration::from_millis(500);
-/// From this version on, a response can refer the client to another node.
+/// From this version on, a response can refer the client to another node, and followers serve consumers.
 const REFERRAL_VERSION: i16 = 11;
 /// From this version on, a request has topic ids instead of names.
 const TOPIC_ID_VERSION: i16 = 13;
@@ -69,6 +75,7 @@ impl Connection {
         let sent: FetchRequest<'_> = request.decode()?;
         let broker = Arc::clone(&self.channel.broker);
         let has_topic_ids = request.header.version >= TOPIC_ID_VERSION;
+        let old_routes = self.old_routes();
 
         // A state that the budget does not cover exists only during a turn, and never waits for records. Otherwise idle
         // consumers would take memory in proportion to their number times their partitions.
@@ -92,12 +99,24 @@ impl Connection {
         let port = Arc::clone(&self.channel.port);
         let distance = broker.log.distance_to(sent.rack_id);
         let mut fetch = Fetch::new(&broker, &self.channel, &mut kept.state, &sent, has_topic_ids);
-        if distance == Distance::SameRack {
-            fetch.reader = Reader::NearbyConsumer;
-        }
+        fetch.old_routes = old_routes;
         if request.header.version >= REFERRAL_VERSION {
-            let referrals = &mut self.referrals;
-            fetch.referable = Some(ReferableClient { rack: sent.rack_id, listener: &port.name, referrals });
+            let is_same_rack = distance == Distance::SameRack;
+            if is_same_rack || old_routes != OldRoutes::Rejected {
+                fetch.reader = Reader::NearbyConsumer;
+            }
+            if old_routes != OldRoutes::Rejected {
+                fetch.old_routes = OldRoutes::FormerReplicas { is_same_rack };
+            }
+
+            self.referrals.begin_request(started);
+            fetch.referable = Some(ReferableClient {
+                rack: sent.rack_id,
+                listener: &port.name,
+                visits_holders: self.abilities.referrals,
+                max_wait: fetch.max_wait,
+                referrals: &mut self.referrals,
+            });
         }
 
         let pause_end = fetch.deadline.min(started + UNCHARGED_PAUSE_MAX);
@@ -108,11 +127,14 @@ impl Connection {
         let mut found = fetch.run(&mut self.channel).await?;
         let must_pause = !is_charged && sent.min_bytes > 0 && bytes_of(&found) == 0;
         fetch.read_ahead(&found);
-        let Fetch { memory, waited, .. } = fetch;
+        let Fetch { memory, waited, isolation, .. } = fetch;
 
         found.iter().for_each(|(_, found)| found.count_as_consumed());
-        self.referrals.record(&found);
+        self.referrals.record(&broker.counters, &found, isolation, started);
         broker.log.fetched_bytes().add(Hop::Client, distance, bytes_of(&found));
+        if old_routes != OldRoutes::Rejected {
+            count_forwarded(&broker, &found, distance);
+        }
 
         // The quota may have changed during the wait.
         self.channel.session.refresh();
@@ -150,12 +172,17 @@ struct Fetch<'a> {
     pub broker: &'a Broker,
     pub state: &'a mut FetchState,
     pub finder: Finder<'a>,
+    /// How long the request may wait for records.
+    pub max_wait: Duration,
     pub deadline: Instant,
     pub min_bytes: usize,
     pub max_bytes: usize,
     pub isolation: Isolation,
     pub zero_copy: bool,
     pub reader: Reader,
+    pub old_routes: OldRoutes,
+    /// `None` until a partition of the current round of reads needs its leader.
+    pub reports: Option<Reports>,
     pub referable: Option<ReferableClient<'a>>,
     /// The user's share of the reply memory.
     pub replies: Arc<Budget>,
@@ -179,18 +206,21 @@ impl<'a> Fetch<'a> {
             // Limit the response to what the quota allows per second, so that the pause after it is short.
             max_bytes = max_bytes.min(rate.get() as usize);
         }
-        let wait_ms = config.max_fetch_wait_ms.min(request.max_wait_ms.max(0) as u64);
+        let max_wait = Duration::from_millis(config.max_fetch_wait_ms.min(request.max_wait_ms.max(0) as u64));
 
         Fetch {
             broker,
             state,
             finder: Finder::new(broker, channel.session.clone(), has_topic_ids),
-            deadline: Instant::now() + Duration::from_millis(wait_ms),
+            max_wait,
+            deadline: Instant::now() + max_wait,
             min_bytes: (request.min_bytes.max(0) as usize).min(max_bytes.min(config.max_frame_bytes).max(1)),
             max_bytes,
             isolation: isolation(request.isolation_level),
             zero_copy: channel.can_send_files(),
             reader: Reader::KafkaConsumer,
+            old_routes: OldRoutes::Rejected,
+            reports: None,
             referable: None,
             replies: Arc::clone(&channel.memory.replies),
             memory: ReplyMemory::default(),
@@ -215,7 +245,8 @@ impl<'a> Fetch<'a> {
             let found = channel.send_while(Box::pin(self.read_changed(has_capacity))).await?;
             if !has_caught_up && hints::is_any_misdirected(self.state, &found) {
                 has_caught_up = true;
-                if channel.send_while(Box::pin(hints::has_gained_any(self.broker, self.state, &found))).await? {
+                let gained = hints::has_gained_any(self.broker, self.state, &found, self.old_routes);
+                if channel.send_while(Box::pin(gained)).await? {
                     continue;
                 }
             }
@@ -233,6 +264,7 @@ impl<'a> Fetch<'a> {
                 !found.is_served() || bytes > 0 && found.is_truncated(self.isolation)
             };
             if bytes < self.min_bytes && !found.iter().any(is_final) && self.may_wait() {
+                self.poll_leaders(&found);
                 drop(found);
                 self.memory = ReplyMemory::default();
                 missing_bytes = self.min_bytes - bytes;
@@ -286,10 +318,11 @@ impl<'a> Fetch<'a> {
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     async fn read_changed(&mut self, mut has_capacity: bool) -> Found {
         self.collect_changes();
+        self.reports = None;
         let broker = self.broker;
         // Regardless of the client's limit, a response exceeds `--max-frame-bytes` by at most one batch.
         let mut bytes_left = self.max_bytes.min(broker.context.config.max_frame_bytes);
-        let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, self.state.len());
+        let leader_wait = LeaderWait::new(ROLLOVER_TIMEOUT, self.state.len(), self.old_routes);
 
         let mut all = Found::new();
         let mut bytes = 0;
@@ -332,27 +365,48 @@ impl<'a> Fetch<'a> {
             }
         };
         self.state.watch(slot, &partition);
-        let position = self.state.entry(slot).position();
-        let log = &self.broker.log;
-        let Direction { referral, high_watermark } = match (&mut self.referable, u64::try_from(position.offset)) {
-            (Some(client), Ok(offset)) => client.direct(log, &partition, Offset(offset)).await,
-            _ => Direction::default(),
-        };
+        let mut position = self.state.entry(slot).position();
+        let Direction { referral, high_watermark, bytes_max } =
+            match (&mut self.referable, u64::try_from(position.offset)) {
+                (Some(client), Ok(offset)) => client.direct(&self.broker.log, &partition, Offset(offset)).await,
+                _ => Direction::default(),
+            };
+        position.max_bytes = position.max_bytes.min(bytes_max.unwrap_or(usize::MAX));
 
         // Read no records if the client is referred, because librdkafka drops records that come with a preferred read
         // replica.
         let capacity = capacity.filter(|_| referral.is_none());
         let reader = if high_watermark.is_some() { Reader::ReferredConsumer } else { self.reader };
-        let mut found = read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, reader).await;
+        let mut found = if self.leader_to_ask(&partition, leader_wait).is_some() {
+            Box::pin(self.read_forwarded(&partition, position, capacity, leader_wait)).await
+        } else {
+            read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, reader).await
+        };
         if found.code == Code::None {
             found.referral = referral;
             if let Some(high_watermark) = high_watermark {
-                found.offsets.advance_to(high_watermark, partition.is_transactional());
+                // Without transactions, the high watermark is the last stable offset too.
+                let last_stable_offset = (!partition.is_transactional()).then_some(high_watermark);
+                found.offsets.advance_to(ConsumerOffsets {
+                    log_start_offset: Offset(0),
+                    high_watermark,
+                    last_stable_offset,
+                });
             }
         }
 
         self.state.entry_mut(slot).record_read(&found, capacity.is_some());
         found
+    }
+}
+
+/// Counts the records of partitions that another node leads, except those that a follower serves within its rack.
+fn count_forwarded(broker: &Broker, found: &Found, distance: Distance) {
+    for (_, found) in found.iter().filter(|(_, found)| !found.records.is_empty()) {
+        let is_led_elsewhere = || found.next.as_ref().is_some_and(|(it, _)| matches!(it.route(), Route::Node(_)));
+        if found.at_leader.is_some() || distance != Distance::SameRack && is_led_elsewhere() {
+            broker.counters.forwarded_fetch_bytes.fetch_add(found.bytes() as u64, Ordering::Relaxed);
+        }
     }
 }
 

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
-use walrus_broker::Broker;
+use tokio::time::{Instant, timeout, timeout_at};
+use walrus_broker::{Broker, RETRY_INTERVAL};
 use walrus_common::records::RecordFormat;
 use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_partitions::partition::{Partition, Route};
-use walrus_partitions::read::{Isolation, PartitionVersion, ReadError, ReadRequest, ReadResult, Reader};
+use walrus_partitions::read::{
+    ConsumerOffsets, ConsumerRead, Isolation, PartitionVersion, ReadError, ReadRequest, Reader, Records,
+};
 use walrus_store::RecordBytes;
 
 use super::holes::read_past_holes;
@@ -17,6 +19,7 @@ use super::referral::Referral;
 use crate::kafka::errors::Code;
 use crate::kafka::leader_wait::LeaderWait;
 use crate::kafka::messages::records::{AbortedTransaction, FetchPartition, LeaderIdAndEpoch};
+use crate::kafka::old_routes::OldRoutes;
 use crate::stored_reply::Source;
 
 /// How much longer than for a leader a fetch waits for a slow rollover, or for a follower to catch up with its offset.
@@ -51,11 +54,12 @@ pub(super) struct PartitionOffsets {
 }
 
 impl PartitionOffsets {
-    /// Takes over the leader's high watermark. Without transactions, that is the last stable offset too.
-    pub(super) fn advance_to(&mut self, high_watermark: Offset, is_transactional: bool) {
-        self.high_watermark = self.high_watermark.max(high_watermark.0 as i64);
-        if !is_transactional {
-            self.last_stable_offset = self.high_watermark;
+    /// Takes over those of the leader's offsets that are ahead.
+    pub(super) fn advance_to(&mut self, leader: ConsumerOffsets) {
+        self.log_start_offset = self.log_start_offset.max(leader.log_start_offset.0 as i64);
+        self.high_watermark = self.high_watermark.max(leader.high_watermark.0 as i64);
+        if let Some(stable) = leader.end(Isolation::ReadCommitted) {
+            self.last_stable_offset = self.last_stable_offset.max(stable.0 as i64);
         }
     }
 
@@ -86,6 +90,8 @@ pub(super) struct PartitionData {
     pub(super) next: Option<(Arc<Partition>, Offset)>,
     /// The node that the client should fetch from instead. There are no records then.
     pub(super) referral: Option<Referral>,
+    /// The leader's offsets, if this node has [asked for them](super::forward).
+    pub(super) at_leader: Option<ConsumerOffsets>,
 }
 
 impl PartitionData {
@@ -101,6 +107,7 @@ impl PartitionData {
             source: None,
             next: None,
             referral: None,
+            at_leader: None,
         }
     }
 
@@ -110,15 +117,12 @@ impl PartitionData {
     }
 
     /// Builds the answer for a successful read.
-    fn read(partition: Arc<Partition>, request: ReadRequest, result: ReadResult) -> Self {
+    fn read(partition: Arc<Partition>, request: ReadRequest, result: ConsumerRead) -> Self {
         let ReadRequest { offset, max_bytes, .. } = request;
-        let ReadResult { records: read, offsets, last_stable_offset: stable, aborted } = result;
+        let ConsumerRead { records: read, offsets, aborted } = result;
 
-        // Start from the high watermark, not from the readable end of this node, which can trail it. A response with
-        // records from a follower's replica may already have passed the readable end.
-        let end = offsets.end_of_records(offsets.high_watermark);
         // The client may have read records that were lost since. Never report a high watermark below its position.
-        let high_watermark = end.max(if read.count > 0 { read.next_offset } else { offset });
+        let high_watermark = offsets.high_watermark.max(if read.count > 0 { read.next_offset } else { offset });
 
         let aborted = aborted.iter().map(|transaction| AbortedTransaction {
             producer_id: transaction.producer_id,
@@ -137,7 +141,7 @@ impl PartitionData {
             code: Code::None,
             offsets: PartitionOffsets {
                 high_watermark: high_watermark.0 as i64,
-                last_stable_offset: stable.map_or(-1, |stable| stable.min(high_watermark).0 as i64),
+                last_stable_offset: offsets.last_stable_offset.map_or(-1, |stable| stable.min(high_watermark).0 as i64),
                 log_start_offset: offsets.log_start_offset.0 as i64,
             },
             leader: None,
@@ -148,7 +152,23 @@ impl PartitionData {
             source,
             next,
             referral: None,
+            at_leader: None,
         }
+    }
+
+    /// Builds the answer for a read by the leader.
+    fn forwarded(partition: Arc<Partition>, request: ReadRequest, result: ConsumerRead) -> Self {
+        PartitionData { at_leader: Some(result.offsets), ..PartitionData::read(partition, request, result) }
+    }
+
+    /// Builds the answer for a consumer at `offset` that gets only the leader's offsets.
+    pub(super) fn forwarded_without_records(
+        partition: Arc<Partition>,
+        offset: Offset,
+        offsets: ConsumerOffsets,
+    ) -> Self {
+        let result = ConsumerRead { records: Records::none(offset), offsets, aborted: Vec::new() };
+        PartitionData::forwarded(partition, ReadRequest::batches(offset, 0, 0), result)
     }
 
     /// Returns false for an error or a referral. Either one ends the fetch's wait at once, and is
@@ -194,8 +214,7 @@ pub(super) async fn read(
 }
 
 /// Reads on this node, and waits briefly if it is about to lead the partition, or to catch up as a follower in the
-/// client's rack. The fetch is not forwarded to another leader, because the client would then learn neither the new
-/// leader nor its own lag.
+/// client's rack. For a client at an old route, the leader reads what this node cannot.
 pub(super) async fn read_here(
     broker: &Broker,
     partition: &Arc<Partition>,
@@ -209,7 +228,12 @@ pub(super) async fn read_here(
             && !leader_wait.is_over(&broker.log, partition)
     };
     let extra_deadline = leader_wait.deadline + EXTRA_WAIT;
-    let may_wait_extra = || broker.context.lease.is_valid() && Instant::now() < extra_deadline;
+    // A client that may not cope with an error waits for a rollover as long as its writes would.
+    let rollover_deadline = match leader_wait.old_routes {
+        OldRoutes::Rejected => extra_deadline,
+        _ => extra_deadline.max(leader_wait.deadline + broker.context.request_timeout()),
+    };
+    let may_wait_until = |deadline| broker.context.lease.is_valid() && Instant::now() < deadline;
     // The rollover may have begun or ended during the read.
     let is_rollover = |before_read: Route| {
         (before_read == Route::Wait || partition.route() == Route::Wait) && !broker.log.is_recovering(partition)
@@ -219,29 +243,44 @@ pub(super) async fn read_here(
         let observed = partition.route_and_last();
         let version = (request.reader == Reader::NearbyConsumer).then(|| PartitionVersion::of(partition));
         match broker.log.read(partition, request).await {
-            Ok(result) => return PartitionData::read(Arc::clone(partition), request, result),
+            Ok(result) => return PartitionData::read(Arc::clone(partition), request, result.into()),
+            Err(ReadError::NotHere(_))
+                if let Route::Node(leader) = partition.route()
+                    && leader_wait.may_forward(&broker.log, partition) =>
+            {
+                match broker.log.read_at(leader, partition.id, request).await {
+                    Ok(result) => return PartitionData::forwarded(Arc::clone(partition), request, result),
+                    // That node is rolling over, and may lead again without any change here.
+                    Err(ReadError::NotHere(_)) if may_wait_until(rollover_deadline) => {
+                        let _ = timeout(RETRY_INTERVAL, partition.changed_since(observed)).await;
+                    }
+                    Err(error) => return PartitionData::error(code_of(BrokerError::from(error).kind)),
+                }
+            }
             Err(ReadError::NotHere(_))
                 if let Some(version) = version
                     && broker.log.is_follower(partition)
-                    && may_wait_extra() =>
+                    && may_wait_until(extra_deadline) =>
             {
                 let _ = timeout_at(extra_deadline, version.outdated()).await;
             }
             Err(ReadError::NotHere(_)) if may_wait() => {
                 let _ = timeout_at(leader_wait.deadline, partition.changed_since(observed)).await;
             }
-            Err(ReadError::NotHere(_)) if is_rollover(observed.0) && may_wait_extra() => {
-                let _ = timeout_at(extra_deadline, partition.changed_since(observed)).await;
+            Err(ReadError::NotHere(_)) if is_rollover(observed.0) && may_wait_until(rollover_deadline) => {
+                let _ = timeout_at(rollover_deadline, partition.changed_since(observed)).await;
             }
             Err(error) => return PartitionData::error(code_of(BrokerError::from(error).kind)),
         }
     }
 }
 
-/// Returns a code that is valid in a fetch response. Java consumers treat any other as fatal, even a retriable one.
+/// Returns the code for a fetch response. Java consumers treat all but a few as fatal, even retriable ones.
 pub(in crate::kafka) fn code_of(kind: ErrorKind) -> Code {
     match kind.into() {
         code @ (Code::OffsetOutOfRange | Code::UnknownTopicOrPartition | Code::NotLeaderOrFollower) => code,
+        // No retry helps until the node has more memory, so the application has to see this one.
+        Code::MessageTooLarge => Code::MessageTooLarge,
         _ => Code::StorageError,
     }
 }

@@ -20,6 +20,7 @@ use walrus_partitions::partition::Partition;
 use walrus_partitions::read::{Isolation, LeadershipVersion, Reader};
 
 use super::entry::{Entry, Slot, Topic, Waits};
+use super::forward::LeaderPolls;
 use super::read::{PartitionData, Position};
 use crate::kafka::authorize::Guarded;
 use crate::kafka::isolation;
@@ -45,6 +46,7 @@ pub(super) struct FetchState {
     /// The entries that may have to be read for the current request, by rank.
     changed: BTreeMap<u64, Slot>,
     waits: Waits,
+    pub(super) leader_polls: LeaderPolls,
     /// The versions at which the leadership and the permissions of all entries were last checked.
     leadership_version: Option<LeadershipVersion>,
     acl_version: u64,
@@ -233,13 +235,14 @@ impl FetchState {
         self.slots[slot].as_mut().expect("the slot is in use").watch(partition, slot, &self.waits);
     }
 
-    /// Waits until a partition changes, the deadline passes or the broker stops.
+    /// Waits until a partition changes here or at its leader, the deadline passes or the broker stops.
     pub(super) async fn wait(&mut self, broker: &Broker, deadline: Instant) {
         tokio::select! {
             biased;
             slot = self.waits.next() => {
                 self.changed.insert(self.entry(slot).rank, slot);
             }
+            () = self.leader_polls.next() => {}
             () = tokio::time::sleep_until(deadline) => {}
             () = broker.context.shutdown.stopping() => {}
         }

@@ -157,14 +157,14 @@ message! {
         name: &'a str,
         partition_indexes: Vec<i32>,
     }
-    response ListPartitionReassignmentsResponse<'a> {
+    response ListPartitionReassignmentsResponse {
         throttle_time_ms: i32,
         error_code: Code,
         error_message: Option<String>,
-        topics: Vec<OngoingTopicReassignment<'a>>,
+        topics: Vec<OngoingTopicReassignment>,
     }
-    response OngoingTopicReassignment<'a> {
-        name: &'a str,
+    response OngoingTopicReassignment {
+        name: String,
         partitions: Vec<OngoingPartitionReassignment>,
     }
     response OngoingPartitionReassignment {

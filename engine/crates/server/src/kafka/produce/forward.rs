@@ -1,145 +1,254 @@
-//! Keeps the records of an `acks=0` producer when their partition moves to another node.
+//! Forwards the batches of a request that has reached a former leader. [`super::receive`] is the other end.
 //!
-//! Such a producer gets no response, so it learns of a new leader only when its connection ends, and it never resends
-//! a request that it has written. Kafka closes the connection, which drops every request that is still on its way. The
-//! cluster moves leaders by itself, so that would lose records without any fault. Instead, this node
+//! *Invariant:* a batch is sent again only if it is certain that no node has appended it. An unknown outcome is answered
+//! as a timeout, because only the client knows whether a second copy does harm.
 //!
-//! 1. forwards the batch to the leader, and waits for the outcome before it reads the next one;
-//! 2. shuts down only its sending side, which makes the client reconnect and refresh its metadata;
-//! 3. stores or forwards the remaining `acks=0` requests until the client closes its side.
-//!
-//! A client that never reads from the connection misses the signal, and its batches keep being forwarded.
+//! *Invariant:* a connection's batches of one partition are stored in order, or not at all. They are forwarded one at a
+//! time, after the connection's earlier appends have completed, and the connection reads no request meanwhile. A batch
+//! with an unknown outcome can still arrive later, and [`walrus_broker::forward`] fences it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
+use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
-use walrus_broker::RETRY_INTERVAL;
 use walrus_broker::forward::ForwardError;
-use walrus_broker::forward::messages::{Remainder, put_batch_group};
-use walrus_common::records::kafka;
-use walrus_context::error::BrokerError;
-use walrus_partitions::partition::Route;
+use walrus_broker::forward::batches::{BatchOutcome, ForwardedBatch, ForwardedProduce};
+use walrus_broker::forward::messages::{Remainder, WriteOutcome, put_batch_group};
+use walrus_broker::{Broker, RETRY_INTERVAL};
+use walrus_common::collections::SmallMap;
+use walrus_common::injected_bugs::{self, Bug};
+use walrus_common::level::Level;
+use walrus_common::platform::net::has_peer_closed;
+use walrus_common::records::kafka::{Header, ProducerSequence};
+use walrus_common::types::NodeId;
+use walrus_metadata::state::SegmentAt;
+use walrus_partitions::partition::{Partition, Route};
 
-use super::PartitionAppend;
+use super::append::Placed;
+use super::transactional::Transaction;
+use super::{PartitionAppend, Terms};
 use crate::connection::Close;
 use crate::kafka::connection::Connection;
 use crate::kafka::errors::Code;
-use crate::kafka::internal_name;
 
-/// Whether the client has to be sent to another leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(in crate::kafka) enum Redirect {
-    /// No batch has been forwarded.
-    #[default]
-    NotNeeded,
-    /// The first batch was forwarded while the current read from the socket was handled. The requests that piled up in
-    /// the meantime arrive with the next read, so the size of this one says nothing about the backlog.
-    Needed,
-    /// A batch has been forwarded. The previous read from the socket had `backlog_bytes` of requests.
-    Due { backlog_bytes: usize },
-    /// The sending side is shut down. A request that needs a response is dropped, and the client retries it.
-    Signalled,
+/// The longest that a request's own timeout can make this node wait for a leader that keeps its lease.
+const TIMEOUT_MAX: Duration = Duration::from_mins(1);
+
+/// A valid batch whose partition another node leads.
+pub(super) struct Misdirected<'a> {
+    /// Its place among the partitions of the response.
+    position: usize,
+    topic: &'a str,
+    index: i32,
+    bytes: &'a [u8],
+    sequence: Option<ProducerSequence>,
+    partition: Arc<Partition>,
+    /// The route and the open segment at the last attempt.
+    tried: (Route, SegmentAt),
 }
 
-impl Redirect {
-    /// Records that a read of `bytes` has been handled. Returns true if the client must be signalled now.
-    ///
-    /// Requests pile up on the connection while a partition moves. If the client reconnected before they were handled,
-    /// batches on its new connection could overtake them. The signal is therefore delayed for as long as each read is
-    /// smaller than the one before, which shows that the backlog is still shrinking.
-    fn record_read(&mut self, bytes: usize) -> bool {
-        *self = match *self {
-            Redirect::NotNeeded | Redirect::Signalled => return false,
-            Redirect::Needed => Redirect::Due { backlog_bytes: usize::MAX },
-            Redirect::Due { backlog_bytes } if bytes < backlog_bytes => Redirect::Due { backlog_bytes: bytes },
-            Redirect::Due { .. } => Redirect::Signalled,
-        };
-        *self == Redirect::Signalled
+impl<'a> Misdirected<'a> {
+    pub(super) fn new(position: usize, topic: &'a str, index: i32, bytes: &'a [u8], partition: Arc<Partition>) -> Self {
+        let sequence = Header::read(bytes).and_then(|header| header.sequence);
+        Misdirected { position, topic, index, bytes, sequence, tried: partition.route_and_last(), partition }
     }
+}
+
+/// The batches that one round sends to one leader.
+#[derive(Default)]
+struct Message<'a> {
+    batches: Vec<Misdirected<'a>>,
+    bytes: usize,
 }
 
 impl Connection {
-    /// Stores a valid `acks=0` batch that was rejected because this node does not lead its partition.
-    pub(super) async fn append_at_leader(
+    /// Returns true if this node forwards the batch, should another node lead its partition.
+    pub(super) fn forwards(&self, partition: &Partition, terms: &Terms<'_>, is_idempotent: bool) -> bool {
+        // With `acks=0`, a rejection would lose the batch, whatever the client.
+        terms.acks == 0 && !is_idempotent || terms.old_routes.covers(&self.channel.broker.log, partition)
+    }
+
+    /// Gets an outcome for each of the batches, which have distinct partitions, and puts it into `results`.
+    pub(super) async fn forward(
         &mut self,
-        topic: &str,
-        index: i32,
-        batch: &[u8],
-        version: i16,
-    ) -> Result<PartitionAppend, Close> {
+        mut pending: Vec<Misdirected<'_>>,
+        terms: &Terms<'_>,
+        mut transaction: Option<&mut Transaction<'_>>,
+        results: &mut [PartitionAppend],
+    ) -> Result<(), Close> {
         let broker = Arc::clone(&self.channel.broker);
-        let limit = broker.context.request_timeout();
+        results.iter().for_each(PartitionAppend::start_replicating);
 
-        // Do not forward the batch of an idempotent producer. The guards that keep its batches in order work only on a
-        // direct connection to the leader.
-        let may_forward = kafka::Header::read(batch).is_some_and(|header| header.sequence.is_none());
-        let name = internal_name(topic, index).filter(|_| may_forward);
+        while !pending.is_empty() {
+            // An earlier batch that this node has accepted may yet fail. The leader would not know of it, and could store
+            // its successor.
+            self.channel.drain().await?;
 
-        while let Some(partition) = name.as_ref().and_then(|name| broker.log.partitions().get(name)) {
-            let (route, at) = partition.route_and_last();
-            if let Route::Node(node_id) = route {
-                let mut group = Vec::new();
-                put_batch_group(&mut group, &partition.name, at, batch);
-                let written = self.channel.send_while(Box::pin(broker.forwards.write(node_id, &group))).await?;
-
-                let remainder = match written.map(|mut outcomes| outcomes.pop()) {
-                    Ok(Some(outcome)) => outcome.rest,
-                    Err(ForwardError::NotSent) => Remainder::NotLeader,
-                    // The batch may have been stored, so it must not be sent again.
-                    Ok(None) | Err(ForwardError::Unknown) => Remainder::Rejected(BrokerError::append_outcome_unknown()),
-                };
-                match remainder {
-                    Remainder::Nothing => return Ok(self.forwarded(index)),
-                    Remainder::Rejected(rejection) => return Ok(self.reject(&partition.name, index, &rejection)),
-                    Remainder::NotLeader => {}
-                }
-            } else if route == Route::Here {
-                let appended = self.append(topic, index, batch, version, false, None).await?;
-                if appended.code != Code::NotLeaderOrFollower {
-                    return Ok(appended);
+            let mut messages = SmallMap::<NodeId, Message<'_>>::new();
+            let mut blocked = Vec::new();
+            for mut batch in std::mem::take(&mut pending) {
+                batch.tried = batch.partition.route_and_last();
+                match batch.tried.0 {
+                    Route::Node(leader) if self.must_reject(&batch, leader, terms) => {
+                        results[batch.position] = self.conclude(&batch, BatchOutcome::NotLeader);
+                    }
+                    Route::Node(_) if !broker.context.lease.is_valid() => blocked.push(batch),
+                    Route::Node(leader) => {
+                        let message = messages.entry(leader).or_default();
+                        if message.bytes > 0 && message.bytes + batch.bytes.len() > broker.forwards.window_bytes() {
+                            pending.push(batch);
+                        } else {
+                            message.bytes += batch.bytes.len();
+                            message.batches.push(batch);
+                        }
+                    }
+                    Route::Here | Route::Wait | Route::Deleted => {
+                        let Misdirected { topic, index, bytes, .. } = batch;
+                        match self.append(topic, index, bytes, terms, transaction.as_deref_mut()).await? {
+                            Placed::Here(append) => results[batch.position] = append,
+                            Placed::Elsewhere(partition) => pending.push(Misdirected { partition, ..batch }),
+                        }
+                    }
                 }
             }
 
-            if self.leader_deadline.is_over(Instant::now(), limit) {
-                break;
+            for (batch, outcome) in self.send_all(messages, terms).await? {
+                if outcome == BatchOutcome::NotLeader {
+                    blocked.push(batch);
+                    continue;
+                }
+                broker.counters.forwarded_produce_bytes.fetch_add(batch.bytes.len() as u64, Ordering::Relaxed);
+                if !terms.old_routes.covers(&broker.log, &batch.partition) {
+                    self.redirect.record_forward();
+                }
+                results[batch.position] = self.conclude(&batch, outcome);
             }
-            // Retry on a timeout too, because the leader may become ready without any change on this node.
-            let changed = timeout(RETRY_INTERVAL, partition.changed_since((route, at)));
-            let _ = self.channel.send_while(Box::pin(changed)).await?;
+
+            let Some(first) = blocked.first() else { continue };
+            if self.leader_deadline.is_over(Instant::now(), broker.context.request_timeout()) {
+                for batch in blocked {
+                    results[batch.position] = self.conclude(&batch, BatchOutcome::NotLeader);
+                }
+            } else {
+                // Retry on a timeout too, because the leader may become ready without any change on this node.
+                let changed = timeout(RETRY_INTERVAL, first.partition.changed_since(first.tried));
+                let _ = self.channel.send_while(Box::pin(changed)).await?;
+                pending.append(&mut blocked);
+            }
         }
 
-        Ok(PartitionAppend::rejected(index, Code::NotLeaderOrFollower))
+        self.channel.pending_responses.restart_failure_window();
+        Ok(())
     }
 
-    fn forwarded(&mut self, index: i32) -> PartitionAppend {
-        if self.redirect == Redirect::NotNeeded {
-            self.redirect = Redirect::Needed;
+    /// Returns true if the batch must neither be sent to `leader`, nor wait for another.
+    fn must_reject(&self, batch: &Misdirected<'_>, leader: NodeId, terms: &Terms<'_>) -> bool {
+        if batch.sequence.is_some() && self.channel.pending_responses.failed_at.is_some() {
+            return true;
         }
-        PartitionAppend::rejected(index, Code::None)
+
+        // A client that has given up may have written the same records to the leader since, and newer ones after them.
+        let has_given_up = has_peer_closed(self.channel.stream.socket());
+        let is_leader_down = || self.channel.broker.context.metadata.unreachable_nodes().contains(&leader);
+        // With `acks=0`, the client does not retry.
+        terms.acks != 0 && (has_given_up || self.wait_delays_others() && is_leader_down())
     }
 
-    /// Shuts down the sending side if the client has to find another leader. Call it after each read of `bytes` has
-    /// been handled.
-    pub(in crate::kafka) async fn signal_redirect(&mut self, bytes: usize) -> Result<(), Close> {
-        if !self.redirect.record_read(bytes) {
-            return Ok(());
+    /// Sends the messages concurrently, and returns each batch with its outcome.
+    async fn send_all<'a>(
+        &mut self,
+        messages: SmallMap<NodeId, Message<'a>>,
+        terms: &Terms<'_>,
+    ) -> Result<Vec<(Misdirected<'a>, BatchOutcome)>, Close> {
+        let broker = Arc::clone(&self.channel.broker);
+        let sends = messages.into_iter().map(|(leader, Message { batches, .. })| {
+            let produce = self.describe(&batches, terms);
+            let broker = &broker;
+            async move {
+                let bytes: Vec<&[u8]> = batches.iter().map(|batch| batch.bytes).collect();
+                let outcomes = send(broker, leader, &produce, &bytes, terms.timeout.min(TIMEOUT_MAX)).await;
+                batches.into_iter().zip(outcomes)
+            }
+        });
+        let sends = join_all(sends);
+        Ok(self.channel.send_while(Box::pin(sends)).await?.into_iter().flatten().collect())
+    }
+
+    fn describe(&self, batches: &[Misdirected<'_>], terms: &Terms<'_>) -> ForwardedProduce {
+        let describe = |batch: &Misdirected<'_>| ForwardedBatch {
+            partition: batch.partition.name.to_string(),
+            at: batch.tried.1,
+            is_behind: self.is_behind(batch),
+            bytes: batch.bytes.len(),
+        };
+        ForwardedProduce {
+            version: terms.version,
+            acks_all: terms.acks == -1,
+            transactional_id: terms.transactional_id.map(str::to_owned),
+            user: self.channel.session.principal().map(|user| user.name().to_owned()),
+            batches: batches.iter().map(describe).collect(),
         }
-        self.channel.drain_and_send().await?;
-        // With TLS this writes to the socket, and waits if the client has stopped reading.
-        let limit = self.channel.broker.context.request_timeout();
-        Ok(timeout(limit, self.channel.stream.shutdown()).await.map_err(|_| Close::Deadline)??)
+    }
+
+    fn is_behind(&self, batch: &Misdirected<'_>) -> bool {
+        batch.sequence.is_some_and(|sequence| self.pending_retries.has_earlier(&batch.partition.name, sequence))
+    }
+
+    /// Turns a batch's last outcome into its part of the response.
+    fn conclude(&mut self, batch: &Misdirected<'_>, outcome: BatchOutcome) -> PartitionAppend {
+        let append = PartitionAppend::from_outcome(batch.index, outcome);
+        if let Some(sequence) = batch.sequence {
+            self.pending_retries.record_outcome(&batch.partition.name, sequence, append.code);
+        }
+        append
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Returns one outcome for each batch.
+async fn send(
+    broker: &Broker,
+    leader: NodeId,
+    produce: &ForwardedProduce,
+    batches: &[&[u8]],
+    timeout: Duration,
+) -> Vec<BatchOutcome> {
+    let sent = if broker.context.metadata.level() < Level::OLD_ROUTES {
+        send_at_level_6(broker, leader, produce, batches).await
+    } else {
+        broker.forwards.produce(&broker.log, leader, produce, batches, timeout).await
+    };
 
-    #[test]
-    fn the_client_is_signalled_once_when_the_backlog_stops_shrinking() {
-        let mut redirect = Redirect::Needed;
-        let signals = [1, 90, 20, 20, 30].map(|bytes| redirect.record_read(bytes));
-        assert_eq!(signals, [false, false, false, true, false]);
+    let failure = match sent {
+        Ok(outcomes) => return outcomes,
+        Err(ForwardError::NotSent) => BatchOutcome::NotLeader,
+        Err(ForwardError::Unknown) if injected_bugs::is_on(Bug::UnknownOutcomeResent) => BatchOutcome::NotLeader,
+        Err(ForwardError::Unknown) => BatchOutcome::Rejected { code: Code::RequestTimedOut as i16, message: None },
+    };
+    vec![failure; batches.len()]
+}
+
+/// Sends batches with `acks=0` and without a producer id as groups of a write, which is all that 0.6.0 understands.
+async fn send_at_level_6(
+    broker: &Broker,
+    leader: NodeId,
+    produce: &ForwardedProduce,
+    batches: &[&[u8]],
+) -> Result<Vec<BatchOutcome>, ForwardError> {
+    let mut groups = Vec::new();
+    for (batch, bytes) in produce.batches.iter().zip(batches) {
+        put_batch_group(&mut groups, &batch.partition, batch.at, bytes);
     }
+
+    let written = broker.forwards.write(leader, &groups).await?;
+    if written.len() != batches.len() {
+        return Err(ForwardError::Unknown);
+    }
+    let outcome = |WriteOutcome { first_offset, rest, .. }| match rest {
+        Remainder::Nothing => BatchOutcome::Stored { base_offset: first_offset, append_time_ms: -1 },
+        Remainder::NotLeader => BatchOutcome::NotLeader,
+        Remainder::Rejected(error) => BatchOutcome::Rejected { code: Code::from(error.kind) as i16, message: None },
+    };
+    Ok(written.into_iter().map(outcome).collect())
 }

@@ -1,35 +1,40 @@
 //! `Produce`: appends one record batch to each partition, and responds once all are committed.
 //!
-//! [`order`] explains how an idempotent producer's batches stay in order when one of them fails, and [`forward`] how a
-//! producer with `acks=0` follows a leader that has moved.
+//! [`order`] explains how an idempotent producer's batches stay in order when one of them fails, and [`forward`] what
+//! happens to a batch whose leader has moved. A large request is handled in [`parts`].
 
 mod append;
+mod attempt;
 pub(super) mod decompress;
-pub(super) mod forward;
+mod forward;
 pub(super) mod order;
+mod partition_append;
+pub(super) mod parts;
+pub(super) mod receive;
 mod record_errors;
+pub(super) mod redirect;
 mod transactional;
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_broker::Broker;
-use walrus_common::types::Offset;
 use walrus_context::access::Operation;
 use walrus_context::access::quotas::QuotaKind;
 use walrus_context::budget::Reservation;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_context::metrics::Counters;
 use walrus_coordinators::internal_topic::is_internal;
-use walrus_partitions::Log;
-use walrus_partitions::append::Accepted;
-use walrus_partitions::partition::Partition;
 
-use self::forward::Redirect;
+use self::append::Placed;
+use self::forward::Misdirected;
 use self::order::FAILURE_WINDOW;
+use self::partition_append::PartitionAppend;
 use self::record_errors::{RECORD_ERRORS_MAX, RECORD_ERRORS_VERSION};
+use self::redirect::Redirect;
 use self::transactional::Transaction;
 use super::authorize::Guarded;
 use super::connection::Connection;
@@ -37,15 +42,14 @@ use super::errors::Code;
 use super::internal_name;
 use super::leaders::Hints;
 use super::messages::records::{
-    BatchIndexAndErrorMessage, LeaderIdAndEpoch, PartitionProduceResponse, ProduceRequest, ProduceResponse,
-    TopicProduceData, TopicProduceResponse,
+    PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData, TopicProduceResponse,
 };
 use super::messages::topics::MetadataResponseBroker;
+use super::old_routes::OldRoutes;
 use super::request::{Header, Request};
 use super::request_size::{MEMORY_PER_ELEMENT, UNRESERVED_BYTES};
 use super::wire::Tagged;
 use crate::connection::{Channel, Close, PendingResponses};
-use crate::reply_memory::ReplyMemory;
 
 /// Maximum number of pending requests per connection.
 const REQUESTS_MAX: usize = 1024;
@@ -54,7 +58,9 @@ const REQUESTS_MAX: usize = 1024;
 #[derive(Default)]
 pub(crate) struct PendingProduces {
     queue: VecDeque<Reply>,
-    /// The sum of `unreserved_bytes` over `queue`. It is at most [`UNRESERVED_BYTES`].
+    /// The completed parts of a request whose last part is still to come.
+    earlier_parts: Option<Box<Reply>>,
+    /// The sum of `unreserved_bytes` over all replies. It is at most [`UNRESERVED_BYTES`].
     unreserved_bytes: usize,
     /// When an accepted batch last failed. Idempotent batches are rejected for [`FAILURE_WINDOW`] afterwards, so that
     /// they cannot overtake its retry.
@@ -67,6 +73,8 @@ struct Reply {
     throttle_time_ms: i32,
     /// True for `acks=0`. The client expects no response, and would match one to the wrong request.
     is_acks_zero: bool,
+    /// False if a further part of the request follows.
+    is_last: bool,
     /// The topic names in request order, each with its number of entries in `partitions`.
     topics: Vec<(Box<str>, usize)>,
     partitions: Vec<PartitionAppend>,
@@ -79,9 +87,34 @@ struct Reply {
 
 /// Accounts for the memory of a [`Reply`] while it is queued.
 struct QueuedMemory {
-    _reservation: Option<Reservation>,
+    reservations: Vec<Reservation>,
     /// The memory of a user's reply that has no reservation.
     unreserved_bytes: usize,
+}
+
+/// How much of a request is handled at once: all of it, or [a part](parts).
+#[derive(Clone, Copy)]
+struct Extent {
+    bytes: usize,
+    /// See [`Terms::skipped_bytes`].
+    skipped_bytes: usize,
+    /// When the first part was handled, unless this is it.
+    first_part_at: Option<Instant>,
+    is_last: bool,
+}
+
+/// What applies to all batches of a request.
+struct Terms<'a> {
+    version: i16,
+    acks: i16,
+    /// How long the client waits for the response.
+    timeout: Duration,
+    started: Instant,
+    /// The transactional id, if the client may use it.
+    transactional_id: Option<&'a str>,
+    old_routes: OldRoutes,
+    /// The size of a batch whose records were too large to be read, or 0.
+    skipped_bytes: usize,
 }
 
 /// Whether a request belongs to a transaction.
@@ -97,90 +130,55 @@ enum Transactional<'a> {
     },
 }
 
-/// Estimates the memory of a request's [`Reply`].
-fn reply_bytes(request: &ProduceRequest<'_>) -> usize {
-    let topics = request.topic_data.iter();
-    topics.map(|topic| topic.name.echo().len() + MEMORY_PER_ELEMENT * (1 + topic.partition_data.len())).sum()
-}
-
-/// The state of one partition's batch.
-struct PartitionAppend {
-    index: i32,
-    /// The append, until it has completed.
-    accepted: Option<(Arc<Partition>, Accepted)>,
-    code: Code,
-    /// Which of the topic's rules the batch has violated. The code alone does not tell.
-    message: Option<Arc<str>>,
-    record_errors: Vec<BatchIndexAndErrorMessage<'static>>,
-    /// Where the client should retry.
-    leader: Option<LeaderIdAndEpoch>,
-    /// Offset of the first record, or −1 if the batch was rejected.
-    base_offset: i64,
-    /// The timestamp that the records were given, or −1 if they keep the producer's.
-    append_time_ms: i64,
-}
-
-impl PartitionAppend {
-    fn rejected(index: i32, code: Code) -> Self {
-        PartitionAppend {
-            index,
-            accepted: None,
-            code,
-            message: None,
-            record_errors: Vec::new(),
-            leader: None,
-            base_offset: -1,
-            append_time_ms: -1,
-        }
-    }
-
-    /// Describes a batch that an earlier request has stored at `offset`.
-    fn stored(index: i32, offset: Offset) -> Self {
-        let mut append = Self::rejected(index, Code::None);
-        append.base_offset = offset.0 as i64;
-        append
-    }
-
-    fn accepted(index: i32, partition: Arc<Partition>, accepted: Accepted) -> Self {
-        let mut append = Self::stored(index, accepted.first_offset());
-        append.append_time_ms = accepted.append_time_ms.map_or(-1, |time_ms| time_ms as i64);
-        append.accepted = Some((partition, accepted));
-        append
-    }
-
-    fn poll_complete(&mut self, cx: &mut Context<'_>, log: &Arc<Log>) -> Poll<()> {
-        let Some((partition, accepted)) = &self.accepted else { return Poll::Ready(()) };
-        accepted.poll_outcome(cx, log, partition).map(|outcome| {
-            if let Some(rejection) = outcome.rejection {
-                self.code = rejection.kind.into();
-                self.base_offset = -1;
-            }
-            self.accepted = None;
-        })
+impl<'a> Transactional<'a> {
+    fn transaction(&mut self) -> Option<&mut Transaction<'a>> {
+        if let Transactional::Yes { transaction, .. } = self { Some(transaction) } else { None }
     }
 }
 
 impl Connection {
     /// Appends the batches of one request of `bytes` and queues its response.
     pub(super) async fn produce(&mut self, request: Request<'_>, bytes: usize) -> Result<(), Close> {
-        let header = request.header;
-        let (ProduceRequest { transactional_id, acks, topic_data, .. }, memory) =
-            self.decode_and_reserve(request).await?;
+        let (sent, memory) = self.decode_and_reserve(request).await?;
+        let whole = Extent { bytes, skipped_bytes: 0, first_part_at: None, is_last: true };
+        self.append_request(request.header, sent, memory, whole).await
+    }
+
+    /// Appends the batches of a request or of a part of it, and queues their results.
+    async fn append_request(
+        &mut self,
+        header: Header,
+        ProduceRequest { transactional_id, acks, timeout_ms, topic_data }: ProduceRequest<'_>,
+        memory: QueuedMemory,
+        extent: Extent,
+    ) -> Result<(), Close> {
         if acks != 0 && self.redirect == Redirect::Signalled {
             return Ok(());
         }
 
-        let started = self.begin_produce(&topic_data);
+        let started = self.begin_produce(&topic_data, extent.first_part_at);
         let mut transactional = self.verify_transaction(transactional_id, &topic_data, header.version).await?;
-        let mut partitions = self.append_all(&topic_data, acks, header.version, &mut transactional).await?;
+        let terms = Terms {
+            version: header.version,
+            acks,
+            timeout: Duration::from_millis(timeout_ms.max(0) as u64),
+            started,
+            transactional_id: transactional.transaction().map(|transaction| transaction.id()),
+            old_routes: self.old_routes(),
+            skipped_bytes: extent.skipped_bytes,
+        };
+        let mut partitions = self.append_all(&topic_data, &terms, &mut transactional).await?;
 
         let rejection = partitions.iter().map(|partition| partition.code).find(|code| *code != Code::None);
         let mut endpoints = Vec::new();
         if rejection.is_some() && acks != 0 && header.version >= RECORD_ERRORS_VERSION {
-            endpoints = Box::pin(self.explain_rejections(&topic_data, &mut partitions)).await;
+            // The results of all parts are kept until the last, so only that one may have record errors.
+            let errors_max = if extent.is_last { RECORD_ERRORS_MAX } else { 0 };
+            endpoints = Box::pin(self.explain_rejections(&topic_data, &mut partitions, errors_max)).await;
         }
         let has_record_errors = rejection.is_some() && partitions.iter().any(|it| !it.record_errors.is_empty());
 
+        let bytes = extent.bytes + extent.skipped_bytes;
         let throttle_time_ms = self.channel.charge(QuotaKind::Produce, bytes).max(self.channel.charge_time());
         if acks == 0
             && let Some(code) = rejection
@@ -197,6 +195,7 @@ impl Connection {
             started,
             throttle_time_ms,
             is_acks_zero: acks == 0,
+            is_last: extent.is_last,
             topics,
             partitions,
             endpoints,
@@ -218,32 +217,51 @@ impl Connection {
         &mut self,
         request: Request<'a>,
     ) -> Result<(ProduceRequest<'a>, QueuedMemory), Close> {
-        let mut sent: ProduceRequest<'_> = request.decode()?;
-        let needed = if self.channel.memory.replies.user().is_some() { reply_bytes(&sent) } else { 0 };
-
-        let mut reservation = None;
-        if self.channel.pending_responses.unreserved_bytes + needed > UNRESERVED_BYTES {
-            reservation = self.channel.memory.replies.try_reserve(needed);
-            if reservation.is_none() {
-                // Drop the decoded request during the wait, because no reservation covers its arrays yet.
-                drop(sent);
-                reservation = Box::pin(self.wait_for_reply_memory(needed)).await?;
-                sent = request.decode()?;
-            }
+        let sent: ProduceRequest<'_> = request.decode()?;
+        let needed = self.reply_bytes(&sent);
+        if let Some(memory) = self.try_reserve_reply(needed) {
+            return Ok((sent, memory));
         }
 
-        let unreserved_bytes = if reservation.is_some() { 0 } else { needed };
-        Ok((sent, QueuedMemory { _reservation: reservation, unreserved_bytes }))
+        // Drop the decoded request during the wait, because no reservation covers its arrays yet.
+        drop(sent);
+        let memory = Box::pin(self.wait_for_reply_memory(needed)).await?;
+        Ok((request.decode()?, memory))
+    }
+
+    /// Estimates the memory of a request's [`Reply`]. Only that of a user counts.
+    fn reply_bytes(&self, request: &ProduceRequest<'_>) -> usize {
+        if self.channel.memory.replies.user().is_none() {
+            return 0;
+        }
+        let topics = request.topic_data.iter();
+        topics.map(|topic| topic.name.echo().len() + MEMORY_PER_ELEMENT * (1 + topic.partition_data.len())).sum()
+    }
+
+    /// Accounts for a [`Reply`] of `bytes`, unless that has to wait.
+    fn try_reserve_reply(&self, bytes: usize) -> Option<QueuedMemory> {
+        if self.channel.pending_responses.unreserved_bytes + bytes <= UNRESERVED_BYTES {
+            return Some(QueuedMemory { reservations: Vec::new(), unreserved_bytes: bytes });
+        }
+        Some(QueuedMemory { reservations: vec![self.channel.memory.replies.try_reserve(bytes)?], unreserved_bytes: 0 })
     }
 
     /// Brings the connection's state up to date for a request that writes to `topics`. Returns its start time.
-    fn begin_produce(&mut self, topics: &[TopicProduceData<'_>]) -> Instant {
+    fn begin_produce(&mut self, topics: &[TopicProduceData<'_>], first_part_at: Option<Instant>) -> Instant {
         self.channel.session.refresh();
 
         let now = Instant::now();
         self.leader_deadline.begin_request(now);
-        self.pending_retries.begin_request(now);
-        self.channel.pending_responses.expire_failure_window(now);
+        let responses = &mut self.channel.pending_responses;
+        if let Some(since) = first_part_at {
+            // The client learns of the failures in earlier parts only after the last. If their guards expired from the
+            // time of each failure, the request that is pipelined behind this one could overtake their retries.
+            self.pending_retries.restart_since(since, now);
+            responses.failed_at = responses.failed_at.map(|failed| if failed >= since { now } else { failed });
+        } else {
+            self.pending_retries.begin_request(now);
+            responses.expire_failure_window(now);
+        }
 
         for topic in topics {
             topic.partition_data.iter().for_each(|sent| self.produced_to.add(topic.name.echo(), sent.index));
@@ -267,7 +285,8 @@ impl Connection {
         let names: Vec<_> = topics.iter().map(|topic| self.writable(topic.name)).collect();
         let allowed = topics.iter().zip(&names).filter_map(|(topic, name)| Some((topic, name.ok()?)));
         let batches = allowed.filter(|(_, name)| !is_internal(name)).flat_map(|(topic, name)| {
-            topic.partition_data.iter().map(move |sent| (name, sent.index, sent.records.unwrap_or_default()))
+            let sent = topic.partition_data.iter();
+            sent.filter_map(move |sent| Some((internal_name(name, sent.index)?, sent.records.unwrap_or_default())))
         });
         let batches = batches.collect();
 
@@ -277,40 +296,61 @@ impl Connection {
         Ok(Transactional::Yes { transaction, names })
     }
 
-    /// Appends or rejects each batch, in the order of the request.
-    async fn append_all(
+    /// Appends, forwards or rejects each batch, and returns the results in the order of the request.
+    async fn append_all<'a>(
         &mut self,
-        topics: &[TopicProduceData<'_>],
-        acks: i16,
-        version: i16,
-        transactional: &mut Transactional<'_>,
+        topics: &[TopicProduceData<'a>],
+        terms: &Terms<'_>,
+        transactional: &mut Transactional<'a>,
     ) -> Result<Vec<PartitionAppend>, Close> {
-        let mut partitions = Vec::new();
+        let mut results = Vec::new();
+        // These are forwarded last and together, so that the request waits for one round trip.
+        let mut misdirected = Vec::new();
+        let mut misdirected_names = HashSet::new();
+
         for (position, topic) in topics.iter().enumerate() {
-            let (name, mut transaction) = match transactional {
-                Transactional::No => (self.writable(topic.name), None),
-                Transactional::Denied(code) => (Err(*code), None),
-                Transactional::Yes { transaction, names } => (names[position], Some(transaction)),
+            let name = match transactional {
+                Transactional::No => self.writable(topic.name),
+                Transactional::Denied(code) => Err(*code),
+                Transactional::Yes { names, .. } => names[position],
             };
+            let name = name.and_then(|name| match terms.acks {
+                -1..=1 => Ok(name),
+                _ => Err(Code::InvalidRequiredAcks),
+            });
 
             for sent in &topic.partition_data {
-                partitions.push(match name {
-                    Ok(name) if (-1..=1).contains(&acks) => {
-                        let batch = sent.records.unwrap_or_default();
-                        let transaction = transaction.as_deref_mut();
-                        let appended = self.append(name, sent.index, batch, version, acks == -1, transaction).await?;
-                        if acks == 0 && appended.code == Code::NotLeaderOrFollower {
-                            Box::pin(self.append_at_leader(name, sent.index, batch, version)).await?
-                        } else {
-                            appended
-                        }
+                let name = match name {
+                    Ok(name) => name,
+                    Err(code) => {
+                        results.push(PartitionAppend::rejected(sent.index, code));
+                        continue;
                     }
-                    Ok(_) => PartitionAppend::rejected(sent.index, Code::InvalidRequiredAcks),
-                    Err(code) => PartitionAppend::rejected(sent.index, code),
-                });
+                };
+
+                // A request can name a partition twice, and the second batch must not overtake the first.
+                if misdirected_names.contains(&(name, sent.index)) {
+                    misdirected_names.clear();
+                    let earlier = std::mem::take(&mut misdirected);
+                    Box::pin(self.forward(earlier, terms, transactional.transaction(), &mut results)).await?;
+                }
+
+                let batch = sent.records.unwrap_or_default();
+                match self.append(name, sent.index, batch, terms, transactional.transaction()).await? {
+                    Placed::Here(append) => results.push(append),
+                    Placed::Elsewhere(partition) => {
+                        misdirected.push(Misdirected::new(results.len(), name, sent.index, batch, partition));
+                        misdirected_names.insert((name, sent.index));
+                        results.push(PartitionAppend::rejected(sent.index, Code::NotLeaderOrFollower));
+                    }
+                }
             }
         }
-        Ok(partitions)
+
+        if !misdirected.is_empty() {
+            Box::pin(self.forward(misdirected, terms, transactional.transaction(), &mut results)).await?;
+        }
+        Ok(results)
     }
 
     /// Adds the invalid records or the current leader to each rejection. Returns the addresses of those leaders.
@@ -318,9 +358,9 @@ impl Connection {
         &mut self,
         topics: &[TopicProduceData<'_>],
         partitions: &mut [PartitionAppend],
+        mut errors_left: usize,
     ) -> Vec<MetadataResponseBroker> {
         let mut hints = Hints::default();
-        let mut errors_left = RECORD_ERRORS_MAX;
         let mut partitions = partitions.iter_mut();
 
         for topic in topics {
@@ -350,15 +390,18 @@ impl Connection {
     /// Waits until a [`Reply`] of `bytes` may be queued. A small reply waits only for the connection's earlier replies,
     /// and needs no reservation. Otherwise a user's slow consumers could use up its reply memory and block its
     /// producers.
-    async fn wait_for_reply_memory(&mut self, bytes: usize) -> Result<Option<Reservation>, Close> {
+    async fn wait_for_reply_memory(&mut self, bytes: usize) -> Result<QueuedMemory, Close> {
         self.channel.drain().await?;
-        let mut memory = ReplyMemory::default();
-        if bytes > UNRESERVED_BYTES {
+        let mut memory = self.try_reserve_reply(bytes);
+        if memory.is_none() {
             let bytes = bytes.min(self.channel.memory.replies.limit() / 2);
-            self.channel.wait_for_memory(&mut memory, bytes).await?.map_err(Close::Rejected)?;
+            let reserving = self.channel.retry_for_memory(|shares| shares.replies.try_reserve_message(bytes).ok_or(()));
+            memory = reserving.await?.ok().map(|it| QueuedMemory { reservations: vec![it], unreserved_bytes: 0 });
         }
+
         self.channel.pending_responses.restart_failure_window();
-        Ok(memory.into_reservation())
+        let text = "too many replies are waiting for their clients";
+        memory.ok_or_else(|| Close::Rejected(BrokerError::new(ErrorKind::Overloaded, text)))
     }
 
     /// Returns the name of a topic if the client may write to it.
@@ -383,13 +426,7 @@ impl PendingProduces {
     }
 
     fn push(&mut self, reply: Reply) {
-        // Start replicating all partitions now. `poll_responses` awaits them one by one, so each partition's round trip
-        // would otherwise begin only after the previous one had ended.
-        for (_, accepted) in reply.partitions.iter().filter_map(|partition| partition.accepted.as_ref()) {
-            if accepted.segment.has_other_replicas() {
-                accepted.segment.start_writing();
-            }
-        }
+        reply.partitions.iter().for_each(PartitionAppend::start_replicating);
         self.unreserved_bytes += reply.memory.unreserved_bytes;
         self.queue.push_back(reply);
     }
@@ -417,6 +454,15 @@ impl PendingResponses for PendingProduces {
                 reply.completed += 1;
             }
 
+            let mut reply = self.queue.pop_front().expect("it is at the front");
+            if let Some(earlier) = self.earlier_parts.take() {
+                reply = earlier.followed_by(reply);
+            }
+            if !reply.is_last {
+                self.earlier_parts = Some(Box::new(reply));
+                continue;
+            }
+
             if reply.is_acks_zero {
                 reply.header.count(&broker.counters, reply.partitions.iter().map(|partition| partition.code));
             } else {
@@ -424,7 +470,6 @@ impl PendingResponses for PendingProduces {
             }
             broker.counters.kafka.produce.observe(reply.started.elapsed());
             self.unreserved_bytes -= reply.memory.unreserved_bytes;
-            self.queue.pop_front();
         }
         Poll::Ready(())
     }
@@ -436,16 +481,28 @@ impl PendingResponses for PendingProduces {
     }
 }
 
-impl Drop for PartitionAppend {
-    /// Writes the accepted records even though the client no longer waits for them.
-    fn drop(&mut self) {
-        if let Some((_, accepted)) = &self.accepted {
-            accepted.segment.write_pending();
-        }
-    }
-}
-
 impl Reply {
+    /// Joins the results of two consecutive parts of a request.
+    fn followed_by(mut self, later: Reply) -> Reply {
+        for (name, count) in later.topics {
+            match self.topics.last_mut() {
+                Some((last, total)) if *last == name => *total += count,
+                _ => self.topics.push((name, count)),
+            }
+        }
+        self.partitions.extend(later.partitions);
+        for endpoint in later.endpoints {
+            if self.endpoints.iter().all(|known| known.node_id != endpoint.node_id) {
+                self.endpoints.push(endpoint);
+            }
+        }
+        self.memory.reservations.extend(later.memory.reservations);
+        self.memory.unreserved_bytes += later.memory.unreserved_bytes;
+
+        let Reply { header, throttle_time_ms, is_acks_zero, is_last, .. } = later;
+        Reply { header, throttle_time_ms, is_acks_zero, is_last, ..self }
+    }
+
     fn put(&mut self, counters: &Counters, out: &mut Vec<u8>) {
         let mut partitions = self.partitions.iter_mut().map(|partition| PartitionProduceResponse {
             index: partition.index,

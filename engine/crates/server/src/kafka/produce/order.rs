@@ -14,6 +14,11 @@
 //! | found no leader in time | [`LeaderDeadline`] | [`EXPIRY_WINDOW`] |
 //! | was rejected with a retriable error | [`PendingRetries`] | until its retry, at most [`RETRY_TIMEOUT`] |
 //! | was accepted but failed to commit | `PendingProduces::failed_at` | [`FAILURE_WINDOW`] |
+//!
+//! A producer can also change connections while a former leader is still forwarding one of its batches. The leader then
+//! holds back a batch that leaves a gap, until the predecessor has arrived (`Attempt::hold_back`). Rejecting it at once
+//! would not do: the client could see the predecessor's success first, and would take the sequence error for a loss.
+//! The wait has a timeout, after which the sequence numbers decide as usual. `tla/Producers.tla` has these old routes.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -66,6 +71,21 @@ impl LeaderDeadline {
     }
 }
 
+/// When a connection last gave up waiting for a predecessor. The requests that follow at once do not wait, because
+/// their predecessors are at least as late. Otherwise the waits for a producer's partitions would add up.
+#[derive(Default)]
+pub(in crate::kafka) struct MissedPredecessor(Option<Instant>);
+
+impl MissedPredecessor {
+    pub(super) fn record(&mut self, now: Instant) {
+        self.0 = Some(now);
+    }
+
+    pub(super) fn is_recent(&self, now: Instant) -> bool {
+        self.0.is_some_and(|missed| now < missed + EXPIRY_WINDOW)
+    }
+}
+
 /// The earliest idempotent batch of each partition that failed with a retriable error and has not been retried yet.
 #[derive(Default)]
 pub(in crate::kafka) struct PendingRetries {
@@ -79,6 +99,11 @@ impl PendingRetries {
         self.rejected.retain(|_, (_, at)| now < *at + RETRY_TIMEOUT);
     }
 
+    /// Counts the rejections from `since` on as made `now`.
+    pub(super) fn restart_since(&mut self, since: Instant, now: Instant) {
+        self.rejected.values_mut().filter(|(_, at)| *at >= since).for_each(|(_, at)| *at = now);
+    }
+
     /// Returns true if an earlier batch of the same producer has to be retried before this one.
     pub(super) fn has_earlier(&self, partition: &str, sequence: ProducerSequence) -> bool {
         let Some((first, _)) = self.rejected.get(partition) else { return false };
@@ -87,8 +112,13 @@ impl PendingRetries {
         (first.producer_id, first.epoch) == (sequence.producer_id, sequence.epoch) && (1..1 << 30).contains(&behind)
     }
 
-    /// Tracks a batch that failed with a retriable error. Any other outcome clears the partition's entry.
+    /// Tracks a batch that failed with a retriable error. Any other outcome clears the partition's entry, unless it is the
+    /// failure of a batch behind the tracked one.
     pub(super) fn record_outcome(&mut self, partition: &str, sequence: ProducerSequence, code: Code) {
+        if code != Code::None && self.has_earlier(partition, sequence) {
+            return;
+        }
+
         let lacks_replicas = matches!(code, Code::NotEnoughReplicas | Code::NotEnoughReplicasAfterAppend);
         // The Java client splits a batch that is too large, and retries the parts with the same sequence numbers.
         let is_split = code == Code::MessageTooLarge;
@@ -126,9 +156,16 @@ mod tests {
     }
 
     #[test]
+    fn a_connection_waits_for_predecessors_again_soon_after_it_has_missed_one() {
+        let (mut missed, now) = (MissedPredecessor::default(), Instant::now());
+        missed.record(now);
+        assert_eq!([now, now + EXPIRY_WINDOW].map(|at| missed.is_recent(at)), [true, false]);
+    }
+
+    #[test]
     fn a_rejected_batch_blocks_later_ones_until_it_is_stored_or_expires() {
         let sequence = |epoch, first| ProducerSequence { producer_id: 1, epoch, first, last: first };
-        let mut retries = PendingRetries::default();
+        let (mut retries, began) = (PendingRetries::default(), Instant::now());
         retries.record_outcome("t", sequence(0, 5), Code::StorageError);
         let has_earlier = |retries: &PendingRetries, epoch, first| retries.has_earlier("t", sequence(epoch, first));
         assert!(has_earlier(&retries, 0, 6) && !retries.has_earlier("u", sequence(0, 6)));
@@ -136,7 +173,12 @@ mod tests {
         assert!(!has_earlier(&retries, 1, 0), "a new producer epoch");
         retries.record_outcome("t", sequence(0, i32::MAX), Code::NotLeaderOrFollower);
         assert!(has_earlier(&retries, 0, 0), "sequence numbers wrap around");
-        retries.begin_request(Instant::now() + RETRY_TIMEOUT);
+        let response_at = Instant::now() + RETRY_TIMEOUT;
+        retries.restart_since(began, response_at);
+        retries.restart_since(response_at + RETRY_TIMEOUT, response_at + RETRY_TIMEOUT);
+        retries.begin_request(response_at);
+        assert!(has_earlier(&retries, 0, 0), "the client has only just got the response to its slow request");
+        retries.begin_request(response_at + RETRY_TIMEOUT);
         assert!(!has_earlier(&retries, 0, 0), "the retry is no longer expected");
         retries.record_outcome("t", sequence(0, 5), Code::NotLeaderOrFollower);
         retries.record_outcome("t", sequence(0, 5), Code::None);

@@ -18,7 +18,6 @@ use walrus_partitions::{Log, transactions};
 
 use crate::kafka::apis::Api;
 use crate::kafka::errors::Code;
-use crate::kafka::internal_name;
 
 /// From this version on, clients know the error `TRANSACTION_ABORTABLE`.
 const ABORTABLE_VERSION: i16 = 11;
@@ -37,6 +36,10 @@ impl<'a> Transaction<'a> {
         Transaction { id, id_hash: log.hash_name(id), version, results: BTreeMap::new() }
     }
 
+    pub(super) fn id(&self) -> &'a str {
+        self.id
+    }
+
     /// Returns the transactional id in the form that partitions compare.
     pub(super) fn id_hash(&self) -> NameHash {
         self.id_hash
@@ -48,16 +51,25 @@ impl<'a> Transaction<'a> {
         self.results.get(&(partition.id, producer)).copied()
     }
 
-    /// Verifies the batches of a request with one call, each given with its topic and partition index. It skips
+    /// Returns the error for the client if the coordinator has denied during this request that the partition is part of
+    /// the transaction.
+    pub(super) fn denial(&self, log: &Log, partition: &Partition, producer: Producer) -> Option<Code> {
+        let code = self.result(partition, producer)?.err()?;
+        // This node may no longer be the leader. A newer leader may already have stored the batch, and only that leader
+        // could recognize the duplicate, so send the client there instead of failing the batch.
+        Some(if log.knows_high_watermark(partition) { code } else { Code::NotLeaderOrFollower })
+    }
+
+    /// Verifies the batches of a request with one call, each given with the name of its partition. It skips
     /// partitions that are not open for appends, and batches of another producer than the first. Those are verified one
     /// by one when they are appended, as is a batch whose segment rolls over in the meantime.
-    pub(super) async fn verify_all(&mut self, log: &Arc<Log>, batches: Vec<(&str, i32, &[u8])>) {
+    pub(super) async fn verify_all(&mut self, log: &Arc<Log>, batches: Vec<(String, &[u8])>) {
         let mut first_producer = None;
         let mut partitions = Vec::new();
-        for (topic, index, batch) in batches {
+        for (name, batch) in batches {
             if let Some(header) = Header::read(batch).filter(Header::is_transactional)
                 && *first_producer.get_or_insert(header.producer()) == header.producer()
-                && let Some(partition) = internal_name(topic, index).and_then(|name| log.partitions().get(&name))
+                && let Some(partition) = log.partitions().get(&name)
                 && matches!(partition.append_state(), AppendState::Open)
             {
                 partitions.push(partition);

@@ -1,7 +1,7 @@
 //! `ShareFetch` and `ShareAcknowledge`.
 //!
-//! With [`Extension::ExactPolls`], a response never has more than `MaxRecords`, in either acquire mode. It never waits
-//! for `MinBytes`, because the locks of the records that it already has would be running out during the wait.
+//! A response never waits for `MinBytes`, because the locks of the records that it already has would be running out
+//! during the wait.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use walrus_common::platform::net::has_peer_closed;
-use walrus_config::Extension;
 use walrus_context::access::quotas::QuotaKind;
 use walrus_partitions::fetched_bytes::{Distance, Hop};
 
@@ -26,6 +25,7 @@ use crate::kafka::messages::share::{
     ShareAcknowledgeTopicResponse, ShareFetchPartitionResponse, ShareFetchRequest, ShareFetchResponse,
     ShareFetchTopicResponse, ShareLeader,
 };
+use crate::kafka::old_routes::OldRoutes;
 use crate::kafka::produce::PendingProduces;
 use crate::kafka::request::{Header, Request};
 use crate::kafka::wire::{Records, Uuid};
@@ -90,8 +90,7 @@ impl Connection {
         };
         let served = match begun {
             Ok(kept) => {
-                kept.session.completes_batches = sent.share_acquire_mode != RECORD_LIMIT
-                    && !broker.context.config.groups.extensions.has(Extension::ExactPolls);
+                kept.session.completes_batches = sent.share_acquire_mode != RECORD_LIMIT;
                 let mut items = named_items(&sent.topics, sent.is_renew_ack);
                 kept.update(&mut items, &sent.forgotten_topics_data);
                 self.serve_share_request(items, limits, epoch).await?
@@ -248,7 +247,7 @@ async fn acquire(
         if kept.has_moved_partitions() {
             deadline = deadline.min(Instant::now() + MOVED_WAIT_MAX);
             if !std::mem::replace(&mut has_caught_up, true) && is_any_redirected(items) {
-                channel.send_while(Box::pin(leaders::catch_up(&broker.log))).await?;
+                channel.send_while(Box::pin(leaders::catch_up(&broker.log, OldRoutes::Rejected))).await?;
                 continue;
             }
         }

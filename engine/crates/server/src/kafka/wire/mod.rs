@@ -76,6 +76,21 @@ impl<'a> Reader<'a> {
         Reader { rest: bytes, elements_left: ELEMENTS_ALLOWED, version: 0, encoding: Encoding::Plain }
     }
 
+    /// Returns a reader for other bytes of the same request.
+    pub(super) fn over(self, bytes: &[u8]) -> Reader<'_> {
+        Reader { rest: bytes, elements_left: self.elements_left, version: self.version, encoding: self.encoding }
+    }
+
+    /// Returns a reader for at most the next `bytes`.
+    pub(super) fn first(self, bytes: usize) -> Self {
+        self.over(&self.rest[..bytes.min(self.rest.len())])
+    }
+
+    /// Returns the number of unparsed bytes.
+    pub(super) fn rest_bytes(&self) -> usize {
+        self.rest.len()
+    }
+
     /// Sets the number of elements that the remaining arrays may have in total.
     pub(super) fn allow_elements(&mut self, count: usize) {
         self.elements_left = count;
@@ -93,7 +108,7 @@ impl<'a> Reader<'a> {
         T::decode(self)
     }
 
-    fn take(&mut self, bytes: usize) -> Result<&'a [u8], Malformed> {
+    pub(super) fn take(&mut self, bytes: usize) -> Result<&'a [u8], Malformed> {
         self.rest.split_off(..bytes).ok_or(Malformed)
     }
 
@@ -128,7 +143,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length prefix, which is a `P` in the plain encoding. Returns `None` for null.
-    fn length<P: Decode<'a> + Into<i32>>(&mut self) -> Result<Option<usize>, Malformed> {
+    pub(super) fn length<P: Decode<'a> + Into<i32>>(&mut self) -> Result<Option<usize>, Malformed> {
         if self.encoding == Encoding::Compact {
             return Ok(self.varint()?.checked_sub(1));
         }

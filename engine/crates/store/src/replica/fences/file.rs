@@ -73,7 +73,7 @@ impl FencesFile {
         if changed.is_empty() {
             return Ok(());
         }
-        let io_guard = self.writes.begin();
+        let mut io_guard = self.writes.begin();
         io_guard.declare_write(changed.len() * FenceEntry::BYTES);
         self.check()?;
         let bytes: Vec<u8> = changed.iter().flat_map(FenceEntry::encode).collect();
@@ -175,7 +175,7 @@ pub(crate) fn read(path: &Path) -> io::Result<StoredFences> {
     };
     let mut entries = HashMap::new();
     let mut end = 0;
-    for (index, slot) in bytes.chunks_exact(FenceEntry::BYTES).enumerate() {
+    for (index, slot) in bytes.as_chunks::<{ FenceEntry::BYTES }>().0.iter().enumerate() {
         if slot.iter().any(|byte| *byte != 0) {
             end = ((index + 1) * FenceEntry::BYTES) as u64;
         }

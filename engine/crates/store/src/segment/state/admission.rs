@@ -6,7 +6,7 @@ use walrus_common::types::{Epoch, SegmentUid};
 use super::{FooterState, State};
 use crate::flush::throttle::Allowance;
 use crate::format::DATA_START;
-use crate::{Appended, BatchError, Health, OVERRUN_RECORDS_MAX, SegmentSpec, StoreError};
+use crate::{Appended, BatchError, OVERRUN_RECORDS_MAX, SegmentSpec, StoreError};
 
 /// Only a segment of this size may overrun its limits. A smaller one would gain too little time.
 pub(crate) const OVERRUN_FROM_BYTES: u64 = if cfg!(feature = "sim") { DATA_START + 1024 } else { 32 << 20 };
@@ -134,13 +134,13 @@ impl State {
     }
 
     /// Fails unless the replica accepts batches from a sender at `epoch`. Clears a failure that has left no trace.
-    pub(crate) fn admit_replicated(&mut self, epoch: Epoch, health: &Health) -> Result<(), BatchError> {
+    pub(crate) fn admit_replicated(&mut self, epoch: Epoch, is_disk_blocked: bool) -> Result<(), BatchError> {
         if self.fence_epoch() > epoch && !injected_bugs::is_on(Bug::StaleEpochAccepted) {
             return Err(BatchError::Fenced { fence_epoch: self.fence_epoch() });
         }
         let Some(failure) = self.failure() else { return Ok(()) };
         // An in-flight write or a failed fsync may have left unknown bytes in the file.
-        if !self.is_intact() || !self.is_drained() || health.write_error().is_some() {
+        if !self.is_intact() || !self.is_drained() || is_disk_blocked {
             return Err(failure.clone().into());
         }
         // The shortage is over and left the file intact, so replication may resume. Local appends may not.

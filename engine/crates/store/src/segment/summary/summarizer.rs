@@ -138,7 +138,7 @@ impl Summarizer {
     fn reserve(&mut self, batches: usize) -> bool {
         let more = batches.saturating_sub(FREE_BATCHES + self.reserved);
         let take = |free: usize| free.checked_sub(more);
-        if self.budget.free_batches.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+        if self.budget.free_batches.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
             return false;
         }
         self.reserved += more;

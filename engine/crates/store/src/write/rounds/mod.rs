@@ -24,6 +24,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+#[cfg(feature = "sim")]
+use walrus_common::sim::uses::{self, Mechanism};
 
 use super::group_commit::{Write, complete};
 use super::journal::PAGE;
@@ -227,6 +229,10 @@ impl Writer {
         slot.written = Some((result, writes));
         while let Some((journaled, writes)) = window.pop_written(&self.shared) {
             drop(window);
+            #[cfg(feature = "sim")]
+            if journaled {
+                uses::add(Mechanism::Journal, writes.len() as u64);
+            }
             for write in writes {
                 // A journaled batch is already durable, so its segment file is fsynced later. If the journal write failed,
                 // for example on a full disk or a bad sector, a synced write to the segment file may still succeed.

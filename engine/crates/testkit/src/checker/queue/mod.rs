@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::history::Nanos;
-use crate::queue::{Acknowledgement, Action, DELIVERY_LIMIT, Delivery, History, Outcome, Place};
+use crate::queue::{Acknowledgement, Action, DELIVERY_LIMIT, DeadLetter, Delivery, History, Outcome, Place};
 use crate::transactions::{self, Protocol, Read};
 
 /// The part of its duration for which a lock certainly holds, despite clock drift.
@@ -98,7 +98,7 @@ pub fn check(history: &History, log: &transactions::History) -> Vec<Violation> {
         records.entry(acknowledgement.place).or_default().acknowledgements.push(*acknowledgement);
     }
     for (index, letter) in history.dead_letters.iter().enumerate() {
-        match letter.filter(|letter| letter.write.is_some()) {
+        match letter.filter(|letter| is_complete(letter, log)) {
             Some(letter) => records.entry(letter.place).or_default().dead_letters.push(letter.count),
             None => violations.push(Violation::IncompleteDeadLetter { index }),
         }
@@ -113,6 +113,17 @@ pub fn check(history: &History, log: &transactions::History) -> Vec<Violation> {
     violations.extend(history.errors.iter().map(|&(api, code)| Violation::Error { api, code }));
     violations.dedup();
     violations
+}
+
+/// Returns true if the letter names its write, or has the key of a tombstone that may be stored at its place.
+fn is_complete(letter: &DeadLetter, log: &transactions::History) -> bool {
+    let is_original = |write: &transactions::Write| {
+        write.is_tombstone
+            && letter.tombstone_key == Some(write.key)
+            && write.partition == letter.place.partition
+            && write.offset.is_none_or(|offset| offset == letter.place.offset)
+    };
+    letter.write.is_some() || log.writes.iter().any(is_original)
 }
 
 /// Returns the deliveries that were counted but not received. Only a history without faults of nodes and connections

@@ -65,7 +65,7 @@ impl Case {
     /// Like [`Case::new`], with a dead letter.
     fn dead(write: Option<usize>, count: i16) -> Self {
         let mut case = Case::new();
-        case.queue.dead_letters.push(Some(DeadLetter { place: PLACE, write, count }));
+        case.queue.dead_letters.push(Some(DeadLetter { place: PLACE, write, tombstone_key: None, count }));
         case
     }
 
@@ -103,6 +103,16 @@ fn an_incomplete_dead_letter_does_not_count() {
     assert_eq!(case.check(), expected);
     case.queue.dead_letters[0] = None;
     assert_eq!(case.check(), expected);
+}
+
+#[test]
+fn a_dead_letter_with_only_a_key_must_be_that_of_a_tombstone() {
+    for (is_tombstone, key, is_complete) in [(true, 0, true), (true, 1, false), (false, 0, false)] {
+        let mut case = Case::dead(None, DELIVERY_LIMIT);
+        case.log.writes[0].is_tombstone = is_tombstone;
+        case.queue.dead_letters[0].as_mut().unwrap().tombstone_key = Some(key);
+        assert_eq!(case.check().is_empty(), is_complete);
+    }
 }
 
 #[test]
@@ -187,6 +197,11 @@ fn a_count_that_no_member_has_received_is_reported() {
     let missing = |count| [Violation::NeverReceived { place: PLACE, count }];
     assert_eq!(check_counts(&Case::accepted(&[(0, 1), (200, 3)]).queue), missing(2));
     let mut unseen = Case::new();
-    unseen.queue.dead_letters.push(Some(DeadLetter { place: PLACE, write: Some(0), count: DELIVERY_LIMIT }));
+    unseen.queue.dead_letters.push(Some(DeadLetter {
+        place: PLACE,
+        write: Some(0),
+        tombstone_key: None,
+        count: DELIVERY_LIMIT,
+    }));
     assert_eq!(check_counts(&unseen.queue), missing(DELIVERY_LIMIT));
 }

@@ -2,7 +2,7 @@
 
 mod topic;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -24,8 +24,6 @@ use crate::units::{now_ms, show_duration};
 const FETCH_BYTES: i32 = 4 << 20;
 /// How long one round over all leaders waits for new records.
 const ROUND_WAIT: Duration = Duration::from_millis(250);
-/// Maximum age of the topic ids against which a response is checked.
-const METADATA_INTERVAL: Duration = Duration::from_secs(2);
 /// Shorter outages, such as a change of leader, are not reported.
 const QUIET_OUTAGE: Duration = Duration::from_secs(3);
 /// The version of `Fetch` from which the source checks the leader epoch of the last fetched batch (KIP-595).
@@ -38,7 +36,6 @@ pub(super) struct Copier<'a> {
     source: Source,
     destination: Destination,
     topics: BTreeMap<String, TopicCopy>,
-    refreshed: Instant,
     rounds: usize,
     /// The latest temporary failure of this round, which does not hold up the other topics and leaders.
     failure: Option<Failure>,
@@ -54,7 +51,6 @@ impl<'a> Copier<'a> {
             source,
             destination,
             topics: BTreeMap::new(),
-            refreshed: Instant::now(),
             rounds: 0,
             failure: None,
             has_advanced: true,
@@ -112,7 +108,7 @@ impl<'a> Copier<'a> {
         let has_failed = self.failure.take().is_some();
         self.follow_plan()?;
         if has_failed {
-            self.refresh()?;
+            self.refresh(|_| true)?;
         }
         let requests = self.requests()?;
         let wait_ms = if was_busy { 0 } else { ROUND_WAIT.as_millis().div_ceil(requests.len().max(1) as u128) };
@@ -144,14 +140,11 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Reads the leaders, and fails if a topic is no longer the same.
-    fn refresh(&mut self) -> Result<(), Failure> {
-        let started = Instant::now();
-        let names: Vec<&str> = self.topics.keys().map(String::as_str).collect();
+    /// Reads the leaders of the selected topics, and fails if one of those topics is no longer the same.
+    fn refresh(&mut self, is_selected: impl Fn(&str) -> bool) -> Result<(), Failure> {
+        let names: Vec<&str> = self.topics.keys().map(String::as_str).filter(|name| is_selected(name)).collect();
         let current = topics::from_metadata(&self.source.query(|cluster| cluster.metadata(Some(&names)))?)?;
-        self.topics.iter_mut().try_for_each(|(name, copy)| current.get(name).map_or(Ok(()), |it| copy.refresh(it)))?;
-        self.refreshed = started;
-        Ok(())
+        self.topics.iter_mut().try_for_each(|(name, copy)| current.get(name).map_or(Ok(()), |it| copy.refresh(it)))
     }
 
     /// Returns what to fetch, by leader.
@@ -186,10 +179,17 @@ impl<'a> Copier<'a> {
         let sent_ms = now_ms();
         let response = self.source.query(|cluster| cluster.call(To::Node(leader), request))?;
         check(response.error_code, None).map_err(Failure::Source)?;
-        // A fetch names its topics. After a pause, the records could be those of a new topic with the same name.
-        if self.refreshed.elapsed() > METADATA_INTERVAL {
-            self.refresh()?;
+
+        // A fetch names its topics, so the response could be about a new topic with the same name. Only metadata that
+        // is read after the response can rule that out.
+        let changed = response.responses.iter().filter(|fetched| {
+            self.topics.get(fetched.topic.as_str()).is_some_and(|copy| copy.is_changed_by(&fetched.partitions))
+        });
+        let changed: BTreeSet<&str> = changed.map(|fetched| fetched.topic.as_str()).collect();
+        if !changed.is_empty() {
+            self.refresh(|name| changed.contains(name))?;
         }
+
         for fetched in response.responses {
             let name = fetched.topic.as_str();
             let Some(copy) = self.topics.get_mut(name) else { continue };

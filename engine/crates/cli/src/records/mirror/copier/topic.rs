@@ -112,6 +112,15 @@ impl TopicCopy {
         requests
     }
 
+    /// Returns true if storing a response would append records to the copy, or trim it.
+    pub(super) fn is_changed_by(&self, fetched: &[PartitionData]) -> bool {
+        fetched.iter().any(|data| {
+            let start = self.mirror.starts().get(data.partition_index as usize);
+            data.records.as_ref().is_some_and(|records| !records.is_empty())
+                || start.is_some_and(|start| data.log_start_offset > *start)
+        })
+    }
+
     /// Stores the response to a fetch that was sent at `sent_ms`. An error code of one partition is returned after the
     /// others have been stored.
     pub(super) fn store(

@@ -8,6 +8,7 @@ mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::DescribeShareGroupOffsetsRequest;
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
@@ -167,6 +168,8 @@ impl Groups {
             if let Some(listed) = listed.get(name) {
                 group.kind = Kind::of(listed);
                 group.has_members = members::has_members(listed);
+            } else if group.kind == Kind::Consumer && has_share_settings(cluster, name)? {
+                group.kind = Kind::Share;
             }
             // The list also lacks the groups that the user may not describe. Asking for one fails, as it must: it would
             // otherwise pass for empty. A share group's settings do the same below.
@@ -263,6 +266,15 @@ impl Groups {
             }
         }
         findings
+    }
+}
+
+/// Returns true if Walrus has settings under this name. They are not listed as a group, but keep a consumer group from
+/// committing. Copying a consumer group needs only Read on it, so a user who may not see them gets false.
+fn has_share_settings(cluster: &mut Cluster, name: &str) -> Result<bool, KafkaError> {
+    match describe_group_with_sources(cluster, name) {
+        Err(error) if error.code() == Some(ResponseError::GroupAuthorizationFailed) => Ok(false),
+        described => Ok(described?.iter().any(|setting| setting.config_source == SOURCE_GROUP)),
     }
 }
 

@@ -57,7 +57,8 @@ impl Transfer {
             let Some(copy) = copies.by_name.get(name).filter(|_| !group.offsets.is_empty()) else { continue };
             if copy.kind != group.kind {
                 let cause = format!("these {}s are {}s in Walrus", group.kind.name(), copy.kind.name());
-                review.obstacles().add_name(&cause, name, "delete them there with `group delete`");
+                let remedy = "delete them there with `group delete`, and any settings with `group alter --reset`";
+                review.obstacles().add_name(&cause, name, remedy);
                 continue;
             }
 

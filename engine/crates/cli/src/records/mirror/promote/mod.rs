@@ -104,7 +104,7 @@ impl PromoteArgs {
             None if obstacles.is_empty() => session.output.note("all these topics have already been promoted"),
             _ => {}
         }
-        let groups = reviewed.as_ref().map(|(snapshot, _)| snapshot.groups.names()).unwrap_or_default();
+        let groups = reviewed.as_ref().map_or_default(|(snapshot, _)| snapshot.groups.names());
         self.report(&mut pool, &pairs, &groups, &obstacles, &warnings)
     }
 

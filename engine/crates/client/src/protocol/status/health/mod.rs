@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use serde::Serialize;
 use walrus_common::collections::SortCold;
-use walrus_common::types::{Delays, NodeId, split_partition};
+use walrus_common::types::{Delays, Exposure, NodeId, split_partition};
 
 use super::{
     Affected, ClusterReport, Contact, FailingRequest, ImpairedPartitions, JobKind, Member, NodeReport, Problem,
@@ -21,6 +21,8 @@ pub const HALF_OPEN_NOTICE: &str = "is STILL OPEN to anyone who can connect; to 
 
 /// What is said about a node with a [problem of tiered storage](NodeReport::tiering_problem), after "node N".
 pub const TIERING_NOTICE: &str = "cannot use remote storage";
+
+const LINK_REMEDY: &str = "check the firewall, the MTU and the bandwidth between the peer ports";
 
 /// An open transaction is a problem after this long. Kafka would have aborted it after 15 minutes.
 const STALLED_MINUTES: u64 = 20;
@@ -83,6 +85,8 @@ pub fn problems(cluster: &ClusterReport) -> Vec<Problem> {
     } else {
         cluster.nodes.iter().for_each(|member| check_member(cluster, member, &mut all));
         check_partitions(&cluster.partitions, &mut all);
+        check_exposure(cluster.exposure, &mut all);
+        all.extend(differing_memory(cluster));
         if let Some(level) = cluster.nodes.iter().map(|it| it.max_level).min().filter(|level| *level > cluster.level) {
             let text = format!("all nodes support level {level}; `cluster upgrade` enables its features");
             all.push(of_cluster(ProblemKind::UpgradePending, text));
@@ -95,7 +99,7 @@ pub fn problems(cluster: &ClusterReport) -> Vec<Problem> {
     all
 }
 
-fn check_delays(id: NodeId, Delays { disk_ms, threads_ms }: Delays, all: &mut Vec<Problem>) {
+fn check_delays(id: NodeId, Delays { disk_ms, threads_ms, .. }: Delays, all: &mut Vec<Problem>) {
     let seconds = |ms| f64::from(ms) / 1000.0;
     if disk_ms > 0 {
         let text = format!(
@@ -113,18 +117,42 @@ fn check_delays(id: NodeId, Delays { disk_ms, threads_ms }: Delays, all: &mut Ve
     }
 }
 
-/// Says why a node is excluded. The text follows "node N".
-fn exclusion_notice(cluster: &ClusterReport, id: NodeId) -> String {
+fn check_exposure(Exposure { blocked, lacking_racks }: Exposure, all: &mut Vec<Problem>) {
+    let exposed = |count: u64| {
+        let segments = if count == 1 { "segment has" } else { "segments have" };
+        format!("{count} {segments} a write quorum in one rack")
+    };
+    if blocked > 0 {
+        let remedy = "start the nodes of the other racks, relieve their disks, and check that balancing is on";
+        all.push(of_cluster(ProblemKind::RackExposed, format!("{} and cannot be spread; {remedy}", exposed(blocked))));
+    }
+    if lacking_racks > 0 {
+        let text = format!("{}; add a node in another rack", exposed(lacking_racks));
+        all.push(of_cluster(ProblemKind::TooFewRacks, text));
+    }
+}
+
+/// Returns a note if the memory of two nodes differs by over a tenth. Equal hosts can differ by a few percent.
+fn differing_memory(cluster: &ClusterReport) -> Option<Problem> {
+    let limits = cluster.nodes.iter().filter_map(|it| Some((it.report()?.memory_limit_bytes >> 20, it.node_id)));
+    let limits = limits.filter(|(mib, _)| *mib > 0);
+    let ((least, small), (most, large)) = (limits.clone().min()?, limits.max()?);
+    let text = format!(
+        "node {small} has {least}MiB of memory and node {large} has {most}MiB, so their limits differ, and one may reject \
+         what the other accepts; give all nodes the same --memory-bytes"
+    );
+    (least < most - most / 10).then(|| of_cluster(ProblemKind::MemoryDiffers, text))
+}
+
+/// Says which links of a node fail, and what to do. Returns `None` if none is known to.
+fn link_notice(cluster: &ClusterReport, id: NodeId) -> Option<String> {
     let own_links = cluster.failing_links.iter().filter(|(end, _)| *end == id);
     let others: Vec<String> = own_links.map(|(_, other)| other.to_string()).collect();
-    let cause = match &others[..] {
-        [] => "links to other nodes fail".to_owned(),
-        [other] => format!("link to node {other} fails"),
-        _ => format!("links to nodes {} fail", others.join(",")),
-    };
-    format!(
-        "runs, but is excluded because its {cause}; check the firewall, the MTU and the bandwidth between the peer ports"
-    )
+    match &others[..] {
+        [] => None,
+        [other] => Some(format!("link to node {other} fails; {LINK_REMEDY}")),
+        _ => Some(format!("links to nodes {} fail; {LINK_REMEDY}", others.join(","))),
+    }
 }
 
 fn check_member(cluster: &ClusterReport, member: &Member, all: &mut Vec<Problem>) {
@@ -133,8 +161,16 @@ fn check_member(cluster: &ClusterReport, member: &Member, all: &mut Vec<Problem>
     if member.leaving {
         add(ProblemKind::NodeLeaving, &format!("is being removed; `cluster decommission {id}` shows the progress"));
     }
+
+    let links = link_notice(cluster, id);
+    if let Some(links) = links.as_ref().filter(|_| !member.excluded) {
+        add(ProblemKind::LinksFailing, &format!("has a lease, but its {links}"));
+    }
     match &member.contact {
-        _ if member.excluded => add(ProblemKind::NodeExcluded, &exclusion_notice(cluster, id)),
+        _ if member.excluded => {
+            let links = links.unwrap_or_else(|| format!("links to other nodes fail; {LINK_REMEDY}"));
+            add(ProblemKind::NodeExcluded, &format!("runs, but is excluded because its {links}"));
+        }
         // The node has just reported its delays, so it runs and can be reached. They explain why it does not answer.
         _ if cluster.slow_nodes.iter().any(|(slow, _)| *slow == id) => {}
         Contact::Down => add(
@@ -226,17 +262,19 @@ fn check_partitions(impaired: &ImpairedPartitions, all: &mut Vec<Problem>) {
     let mut add = |kind, Affected { count, examples }: &Affected, adjective: &str, remedy: &str| {
         let first = examples.first().map(String::as_str);
         let such_as = if *count > 1 { ", such as" } else { ":" };
-        let example = first.map(|name| format!("{such_as} {}", full_name(name))).unwrap_or_default();
+        let example = first.map_or_default(|name| format!("{such_as} {}", full_name(name)));
         let text = format!("{}{example}{remedy}", partitions(*count, adjective));
         if *count > 0 {
             all.push(of_partitions(kind, first, *count, text));
         }
     };
-    let ImpairedPartitions { unavailable, under_replicated, lost } = impaired;
+    let ImpairedPartitions { unavailable, under_replicated, lost, reassigning } = impaired;
     add(ProblemKind::PartitionsUnavailable, unavailable, "unavailable", "; `topic describe` shows the nodes to start");
     add(ProblemKind::PartitionsUnderReplicated, under_replicated, "under-replicated", "");
     let remedy = "; `state` lists the offsets that may be lost, and `cluster accept-loss` accepts that";
     add(ProblemKind::RecordsLost, lost, "incomplete", remedy);
+    let remedy = "; the move ends only if all the listed nodes run, have space and are not throttled to 0";
+    add(ProblemKind::PartitionsReassigning, reassigning, "half-reassigned", remedy);
 }
 
 fn of_cluster(kind: ProblemKind, text: String) -> Problem {

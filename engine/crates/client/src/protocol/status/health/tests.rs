@@ -32,6 +32,15 @@ fn with_report(change: impl FnOnce(&mut NodeReport)) -> ClusterReport {
     cluster(|cluster| cluster.nodes[1].contact = Contact::Reported(Box::new(report)))
 }
 
+fn with_memory(mib: [u64; 3]) -> ClusterReport {
+    cluster(|cluster| {
+        for (node, mib) in cluster.nodes.iter_mut().zip(mib) {
+            node.contact =
+                Contact::Reported(Box::new(NodeReport { memory_limit_bytes: mib << 20, ..NodeReport::default() }));
+        }
+    })
+}
+
 fn with_partitions(change: impl FnOnce(&mut ImpairedPartitions)) -> ClusterReport {
     cluster(|cluster| change(&mut cluster.partitions))
 }
@@ -57,10 +66,11 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
         (Kind::ReadsFailing, Unavailable, fails(RequestKind::Read)),
         (Kind::WritesFailing, Unavailable, fails(RequestKind::Write)),
         (Kind::CoordinatorDamaged, Unavailable, with_report(|it| it.damaged_coordinators = 1)),
-        (Kind::DiskSlow, Degraded, cluster(|it| stall(it, Delays { disk_ms: 1500, threads_ms: 0 }))),
-        (Kind::ThreadsStuck, Degraded, cluster(|it| stall(it, Delays { disk_ms: 0, threads_ms: 2000 }))),
+        (Kind::DiskSlow, Degraded, cluster(|it| stall(it, Delays { disk_ms: 1500, ..Delays::default() }))),
+        (Kind::ThreadsStuck, Degraded, cluster(|it| stall(it, Delays { threads_ms: 2000, ..Delays::default() }))),
         (Kind::NodeDown, Degraded, cluster(|it| it.nodes[1].contact = Contact::Down)),
         (Kind::NodeExcluded, Degraded, cluster(|it| it.nodes[1].excluded = true)),
+        (Kind::LinksFailing, Degraded, cluster(|it| it.failing_links = vec![(it.node_id, it.nodes[1].node_id)])),
         (Kind::NodeSilent, Degraded, cluster(|it| it.nodes[1].contact = Contact::Silent)),
         (Kind::NodeUnreachable, Degraded, cluster(|it| it.nodes[1].is_cut_off = true)),
         (Kind::NodeNotReady, Degraded, with_report(|it| it.not_ready = Some("it starts".into()))),
@@ -74,8 +84,12 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
         (Kind::TransactionStalled, Degraded, with_report(|it| it.stalled_ms = 20 * 60_000)),
         (Kind::PartitionsUnderReplicated, Degraded, with_partitions(|it| it.add(Condition::UnderReplicated, name))),
         (Kind::RecordsLost, Degraded, with_partitions(|it| it.lost.add(name))),
+        (Kind::RackExposed, Degraded, cluster(|it| it.exposure.blocked = 1)),
+        (Kind::TooFewRacks, Healthy, cluster(|it| it.exposure.lacking_racks = 2)),
+        (Kind::MemoryDiffers, Healthy, with_memory([128, 0, 256])),
         (Kind::SecurityHalfOpen, Healthy, cluster(|it| it.half_open = true)),
         (Kind::NodeLeaving, Healthy, cluster(|it| it.nodes[1].leaving = true)),
+        (Kind::PartitionsReassigning, Healthy, with_partitions(|it| it.reassigning.add(name))),
         (Kind::UpgradePending, Healthy, cluster(|it| it.level = Level(6))),
     ];
     assert_eq!(cases.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>(), Kind::ALL);
@@ -100,7 +114,7 @@ fn stall(cluster: &mut ClusterReport, delays: Delays) {
 fn a_node_without_a_lease_names_a_slow_disk_and_not_the_network() {
     let found = problems(&cluster(|it| {
         it.stale = true;
-        stall(it, Delays { disk_ms: 1500, threads_ms: 0 });
+        stall(it, Delays { disk_ms: 1500, ..Delays::default() });
     }));
     assert_eq!(found.iter().map(|it| it.kind).collect::<Vec<_>>(), [ProblemKind::NoMajority, ProblemKind::DiskSlow]);
     assert!(found[1].text.contains("1.5 s") && found.iter().all(|it| !it.text.contains("network")), "{found:?}");
@@ -120,6 +134,7 @@ fn an_exclusion_names_both_ends_of_its_links() {
 
 #[test]
 fn a_healthy_cluster_has_no_problem() {
+    assert_eq!(problems(&with_memory([7800, 8000, 0])), []);
     assert_eq!(problems(&with_partitions(|it| it.add(Condition::Healthy, String::new))), []);
     assert_eq!(problems(&with_report(|it| it.stalled_ms = 20 * 60_000 - 1)), []);
     assert_eq!(problems(&cluster(|it| it.nodes[1].contact = Contact::NotAsked)), []);

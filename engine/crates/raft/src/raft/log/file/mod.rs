@@ -112,6 +112,10 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Opens or creates the file, and passes each stored operation to `replay` in order.
     pub(crate) fn open(
         path: &Path,
