@@ -5,7 +5,12 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
+
+/// The tests share one disk. A test that relies on the device's counters takes this lock for writing, because it would
+/// otherwise count the fsyncs of the others.
+static DISK: RwLock<()> = RwLock::new(());
 
 fn harness(dir: &Path, workloads: &str, more: &[&str]) -> Command {
     harness_of("null,raw", dir, workloads, more)
@@ -26,8 +31,24 @@ fn harness_of(systems: &str, dir: &Path, workloads: &str, more: &[&str]) -> Comm
 }
 
 /// Creates a directory under the build directory, because `/tmp` may be a tmpfs, which the preflight check rejects.
-fn scratch() -> tempfile::TempDir {
+fn directory() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
+
+/// A directory with a share of [`DISK`]. A test must hold only one, or it could deadlock with a waiting writer.
+struct Scratch {
+    dir: tempfile::TempDir,
+    _disk: RwLockReadGuard<'static, ()>,
+}
+
+impl Scratch {
+    fn path(&self) -> &Path {
+        self.dir.path()
+    }
+}
+
+fn scratch() -> Scratch {
+    Scratch { _disk: DISK.read().unwrap_or_else(PoisonError::into_inner), dir: directory() }
 }
 
 fn column(summary: &str, name: &str) -> Vec<String> {
@@ -203,15 +224,16 @@ fn every_queue_is_measured_and_verified() {
 
 #[test]
 fn a_slow_fsync_delays_transactions_and_offset_commits_are_verified_with_it() {
-    let dir = scratch();
-    if let Err(error) = walrus_faults::slow_fsync::check(dir.path()) {
+    // The harness fails a row whose device saw more flushes than the delayed fsyncs explain.
+    let _alone = DISK.write().unwrap_or_else(PoisonError::into_inner);
+    if let Err(error) = walrus_faults::slow_fsync::check(directory().path()) {
         // The test framework captures `println!`, and CI has to see this line.
         return writeln!(std::io::stderr(), "SKIPPED: failed to delay fsyncs: {error}").unwrap();
     }
-    let summary = verified_rows("transactions-slow-fsync", 2);
+    let summary = verified_rows_in(directory().path(), "transactions-slow-fsync", 2);
     assert!(numbers(&summary, "fsync_delay_ms").iter().all(|ms| *ms >= 4.0), "{summary}");
     assert!(column(&summary, "p50_us").iter().all(|us| us.parse::<f64>().unwrap() >= 4000.0), "{summary}");
-    verified_rows("offsets-slow-fsync", 1);
+    verified_rows_in(directory().path(), "offsets-slow-fsync", 1);
 }
 
 #[test]
@@ -244,10 +266,13 @@ fn quiet_partitions_are_measured_without_the_first_record_of_each() {
 
 /// Runs a workload of so many cases on Walrus with librdkafka, and returns `summary.csv`.
 fn verified_rows(workload: &str, cases: usize) -> String {
+    verified_rows_in(scratch().path(), workload, cases)
+}
+
+fn verified_rows_in(dir: &Path, workload: &str, cases: usize) -> String {
     walrus();
-    let dir = scratch();
-    let succeeded = harness_of("walrus-kafka", dir.path(), workload, &[]).status().unwrap().success();
-    let summary = read(&dir.path().join("results/one/summary.csv"));
+    let succeeded = harness_of("walrus-kafka", dir, workload, &[]).status().unwrap().success();
+    let summary = read(&dir.join("results/one/summary.csv"));
     assert!(succeeded && column(&summary, "verified") == vec!["true"; cases], "{summary}");
     summary
 }
