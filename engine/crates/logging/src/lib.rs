@@ -51,16 +51,19 @@ pub fn start(filter: &str) -> io::Result<()> {
         let thread = std::thread::current();
         let backtrace = Some(Backtrace::capture()).filter(|trace| trace.status() == BacktraceStatus::Captured);
         let backtrace = backtrace.map_or_default(|trace| format!("\n{trace}"));
-        print(&format!("thread '{}' {panic}{backtrace}", thread.name().unwrap_or("<unnamed>")));
+        let name = thread.name().unwrap_or("<unnamed>");
+        STDERR.push(format!("thread '{name}' {panic}{backtrace}\n").as_bytes());
         // The process may abort next.
         flush();
     }));
     Ok(())
 }
 
-/// Queues a line that is written whatever the log level.
-pub fn print(line: &str) {
-    STDERR.push(format!("{line}\n").as_bytes());
+/// Ends the log with the reason why the process exits, whatever the log level, and even if the queue is full.
+///
+/// Later lines are discarded. Tasks may run until the process exits, and their lines would hide the reason.
+pub fn print_last(line: &str) {
+    STDERR.close_with(format!("{line}\n").as_bytes());
 }
 
 /// Waits until the queued lines are written, but no longer than two seconds.
@@ -83,21 +86,32 @@ struct Queue {
 struct State {
     lines: Vec<u8>,
     is_writing: bool,
+    is_closed: bool,
 }
 
 impl Queue {
     const fn new() -> Self {
-        let state = Mutex::new(State { lines: Vec::new(), is_writing: false });
+        let state = Mutex::new(State { lines: Vec::new(), is_writing: false, is_closed: false });
         Queue { state, changed: Condvar::new(), dropped: AtomicU64::new(0) }
     }
 
     fn push(&self, line: &[u8]) {
         let mut state = self.state.lock();
+        if state.is_closed {
+            return;
+        }
         if state.lines.len() + line.len() > QUEUE_BYTES_MAX {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
         state.lines.extend_from_slice(line);
+        self.changed.notify_all();
+    }
+
+    fn close_with(&self, line: &[u8]) {
+        let mut state = self.state.lock();
+        state.lines.extend_from_slice(line);
+        state.is_closed = true;
         self.changed.notify_all();
     }
 
@@ -154,6 +168,18 @@ mod tests {
         assert!(queue.write_next(&mut written));
         assert!(written == (0..1024).map(line).collect::<String>().into_bytes());
         assert!(queue.flush_within(Duration::from_millis(1)));
+    }
+
+    #[test]
+    fn the_last_line_fits_into_a_full_queue_and_nothing_follows_it() {
+        let queue = Queue::new();
+        queue.push(&vec![b'\n'; QUEUE_BYTES_MAX]);
+        queue.close_with(b"the reason\n");
+        let mut written = Vec::new();
+        assert!(queue.write_next(&mut written) && written.ends_with(b"\nthe reason\n"));
+
+        queue.push(b"a task that still runs\n");
+        assert!(queue.state.lock().lines.is_empty());
     }
 
     #[test]
