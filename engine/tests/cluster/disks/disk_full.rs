@@ -74,7 +74,9 @@ fn a_node_whose_metadata_log_cannot_be_written_exits(kind: FileSystem) {
         shell("sync -f .");
     }
 
+    let mut last_start = 0;
     for crumb in 1..=CRUMBS {
+        last_start = node.log().len();
         node.start(&[]);
         let keeps_running = eventually("the node exits or goes on", || {
             let is_ready = node.admin_get("/readyz").is_some_and(|(status, _)| status == 200);
@@ -91,6 +93,8 @@ fn a_node_whose_metadata_log_cannot_be_written_exits(kind: FileSystem) {
 
     disk.make_space().expect("space is freed");
     shell("sync -f .");
+    let warnings = node.log()[last_start..].matches("failed to fence").count();
+    assert!(warnings <= 1, "a recovery has warned {warnings} times");
     if !node.is_running() {
         node.start(&[]);
     }

@@ -16,7 +16,7 @@ mod seal;
 mod sources;
 pub mod write_back;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,6 +97,8 @@ type FenceTarget = (Spec, String);
 enum TaskResult {
     /// A node's fence response for each segment, or its newer fence epoch. Empty if the request failed.
     Answers { node_id: NodeId, segments: Vec<SegmentUid>, answers: Vec<Result<FenceResult, Epoch>> },
+    /// A node has responded that it failed to fence the segments, for example because its disk is full.
+    FenceFailed { node_id: NodeId, segments: Vec<SegmentUid>, reason: String },
     /// The retry delay for a node has elapsed.
     Retry { node_id: NodeId, segments: Vec<SegmentUid> },
     /// A write-back has finished. `closing` is `None` if it failed.
@@ -117,6 +119,7 @@ pub(crate) async fn run(log: Arc<Log>, running: Recoveries, recoveries: Vec<Reco
     tokio::pin!(stopped);
 
     let mut proposing = false;
+    let mut warned_about: HashSet<NodeId> = HashSet::new();
     loop {
         states.retain(|_, state| is_mine(&log, state.at()));
         if states.is_empty() {
@@ -134,6 +137,14 @@ pub(crate) async fn run(log: Arc<Log>, running: Recoveries, recoveries: Vec<Reco
             Some(found) = tasks.join_next() => match found {
                 Ok(TaskResult::Answers { node_id, segments, answers }) => {
                     let unanswered = record_responses(&mut states, node_id, &segments, answers);
+                    retry_later(node_id, unanswered, &mut tasks);
+                }
+                Ok(TaskResult::FenceFailed { node_id, segments, reason }) => {
+                    // A warning for each retry would flood the log, which may be on the disk that is full.
+                    if warned_about.insert(node_id) {
+                        tracing::warn!(node = %node_id, reason, "a node failed to fence its replicas; retrying");
+                    }
+                    let unanswered = record_responses(&mut states, node_id, &segments, Vec::new());
                     retry_later(node_id, unanswered, &mut tasks);
                 }
                 Ok(TaskResult::Retry { node_id, segments }) => may_ask_again(&mut states, node_id, &segments),
@@ -254,8 +265,7 @@ fn ask(log: &Arc<Log>, states: &mut HashMap<SegmentUid, State>, tasks: &mut Join
                     answers.into_iter().map(|answer| answer.map(FenceResult::from)).collect()
                 }
                 Ok((ReplicaResponse::Failed { reason }, _)) => {
-                    tracing::warn!(node = %node_id, reason, "a node failed to fence its replicas");
-                    Vec::new()
+                    return TaskResult::FenceFailed { node_id, segments, reason };
                 }
                 _ => Vec::new(),
             };
