@@ -129,11 +129,13 @@ fn a_failed_recoverer_is_replaced() {
 
 #[test]
 fn no_lease_expires_during_a_raft_leadership_transfer() {
-    let mut cluster = MetadataCluster::start(3);
+    // An ordinary election would outlast these leases, while a transfer fits into them even on a starved machine.
+    let timeouts = Timeouts { lease: Duration::from_secs(4), election: Duration::from_secs(10) };
+    let mut cluster = MetadataCluster::start_with_timeouts(3, timeouts);
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     for _ in 0..3 {
         let leader = cluster.leader();
-        eventually("all have leases", || cluster.nodes.values().all(|node| node.lease().is_valid()));
+        eventually("all have long leases", || cluster.nodes.values().all(|node| node.lease().remaining_ms() > 3_000));
         let others: Vec<Metadata> =
             cluster.nodes.iter().filter(|(node_id, _)| **node_id != leader).map(|(_, node)| node.clone()).collect();
         let done = AtomicBool::new(false);
