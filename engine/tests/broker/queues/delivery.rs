@@ -204,13 +204,9 @@ fn with_a_limit_of_two_the_last_deliveries_come_together() {
 }
 
 #[test]
-fn without_a_record_limit_a_fetch_completes_its_last_batch() {
-    let (broker, mut client) = start(3);
-    for count in [2, 1, 2] {
-        assert_eq!(client.produce("t", batch(&vec!["job"; count], Compression::None)).error_code, 0);
-    }
+fn a_fetch_is_exact_even_without_a_record_limit() {
+    let (broker, _) = start(3);
     let mut member = join(&broker, "a");
     member.request.share_acquire_mode = BATCH_OPTIMIZED;
-    let taken = [1, 3, 1].map(|max_records| member.take(max_records));
-    assert_eq!(taken, [0..3, 3..6, 6..8].map(|offsets| offsets.map(|it| (it, 1)).collect::<Vec<_>>()));
+    assert_eq!(member.take(2), [(0, 1), (1, 1)]);
 }

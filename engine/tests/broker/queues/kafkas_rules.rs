@@ -6,7 +6,8 @@ use walrus_testkit::frames::batch;
 
 use super::dead_letters::{ENABLE, headers, letters};
 use super::{
-    ACCEPT, DEAD_LETTER_TOPIC, Member, REJECT, START, acquired, configure, configure_topic, join, prepare, start_offset,
+    ACCEPT, BATCH_OPTIMIZED, DEAD_LETTER_TOPIC, Member, REJECT, START, acquired, configure, configure_topic, join,
+    prepare, start_offset,
 };
 use crate::kafka::client::Client;
 use crate::support::TestBroker;
@@ -124,4 +125,16 @@ fn members_divide_the_partitions() {
     let assigned = |mut member: Member| member.heartbeat(0).assignment.expect("an assignment").topic_partitions;
     let members = ["a", "b"].map(|id| join(&broker, id));
     assert_eq!(members.map(|member| assigned(member).remove(0).partitions), [[0], [1]]);
+}
+
+#[test]
+fn without_a_record_limit_a_fetch_completes_its_last_batch() {
+    let (broker, mut client) = start(3);
+    for count in [2, 1, 2] {
+        produce(&mut client, count);
+    }
+    let mut member = join(&broker, "a");
+    member.request.share_acquire_mode = BATCH_OPTIMIZED;
+    let taken = [1, 3, 1].map(|max_records| member.take(max_records));
+    assert_eq!(taken, [0..3, 3..6, 6..8].map(|offsets| offsets.map(|it| (it, 1)).collect::<Vec<_>>()));
 }

@@ -136,7 +136,7 @@ impl<'a, E: Environment> Member<'a, E> {
         let mut request = ShareFetchRequest::default()
             .with_group_id(Some(self.queue.group.clone().into()))
             .with_member_id(Some(self.name()))
-            // Half of the members have a record limit, and the others get whole batches.
+            // Half of the members have a record limit, and the others get whole batches if the extensions are off.
             .with_share_acquire_mode(i8::from(self.id.is_multiple_of(2)))
             .with_max_wait_ms(WAIT_MS)
             .with_min_bytes(1);

@@ -90,7 +90,9 @@ impl Connection {
         };
         let served = match begun {
             Ok(kept) => {
-                kept.session.completes_batches = sent.share_acquire_mode != RECORD_LIMIT;
+                // Completing a batch takes a second commit, during which other members cannot get the surplus records.
+                kept.session.completes_batches =
+                    sent.share_acquire_mode != RECORD_LIMIT && !broker.context.config.groups.has_extensions;
                 let mut items = named_items(&sent.topics, sent.is_renew_ack);
                 kept.update(&mut items, &sent.forgotten_topics_data);
                 self.serve_share_request(items, limits, epoch).await?
