@@ -67,3 +67,17 @@ pub fn reads_start_anywhere_and_keep_their_limits(config: StoreConfig) {
     }
     assert!(segment.read(3000, 1, 1).unwrap().is_empty());
 }
+
+#[test]
+fn a_large_batch_is_reported_only_for_its_own_records() {
+    let (_dir, store, _) = new_store();
+    let segment = store.create(spec(1, Durability::PageCache));
+    for records in [0..1, 1..21, 21..22] {
+        append_durably(&segment, records);
+    }
+    let bytes = BATCH_HEADER_BYTES + (1..21).map(|index| 4 + record(index).len()).sum::<usize>();
+
+    let above = |limit_bytes| [0, 1, 20, 21].map(|index| segment.batch_bytes_above(index, limit_bytes));
+    assert_eq!(above(bytes - 1), [None, Some(bytes), Some(bytes), None]);
+    assert_eq!(above(bytes), [None; 4]);
+}
