@@ -5,7 +5,7 @@ set -eu
 
 # Upgrades from the binary $1, or from the working tree's own binary if that is empty.
 upgrade_from() {
-  WALRUS_PREVIOUS_RELEASE=$1 env $ENGINE_TESTS --test cluster -- --nocapture rolling_upgrade
+  WALRUS_PREVIOUS_RELEASE=$1 env $ENGINE_TESTS --test cluster -- --ignored --nocapture rolling_upgrade
 }
 
 if [ -z "${PREVIOUS_RELEASE:-}" ]; then
@@ -19,8 +19,12 @@ git cat-file -e "$PREVIOUS_RELEASE^{commit}" ||
 
 # A fixture has one value per line, and adding one may add a comma to another.
 values() { sed 's/,$//'; }
+# Nodes send these only below the lowest supported level, and never store them.
+without_retired() { sed -E 's/\{"kind":\{"job":"rotation"\}[^}]*\},//'; }
+retired_fixture=engine/crates/broker/src/golden/forwarded_batch.hex
 for fixture in $(git ls-tree -r --name-only "$PREVIOUS_RELEASE" engine | grep -E '/golden/.*\.(json|hex)$'); do
-  if git show "$PREVIOUS_RELEASE:$fixture" | values | grep -vxF "$(values < "$fixture")"; then
+  [ "$fixture" != "$retired_fixture" ] || continue
+  if git show "$PREVIOUS_RELEASE:$fixture" | without_retired | values | grep -vxF "$(values < "$fixture")"; then
     echo "$fixture has lost these values of a released feature level. See CONTRIBUTING.md."
     exit 1
   fi

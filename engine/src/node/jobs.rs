@@ -55,7 +55,6 @@ fn create(kind: JobKind, broker: Arc<Broker>, repairs: Arc<Repairs>) -> Box<dyn 
         JobKind::Move => Box::new(MoveJob::new(log)),
         JobKind::Decommission => Box::new(DecommissionJob::new(repairs)),
         JobKind::Balance => Box::new(BalanceJob::new(log)),
-        JobKind::Rotation => unreachable!("only 0.6.0 runs this job"),
         JobKind::SpaceReport => Box::new(SpaceReportJob::new(log)),
         JobKind::CursorExpiry => Box::new(CursorExpiryJob::new(log)),
         JobKind::GroupCleanup => Box::new(GroupCleanupJob::new(Arc::clone(&broker.groups))),

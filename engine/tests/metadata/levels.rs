@@ -1,12 +1,10 @@
-//! Tests that a node whose release does not support the cluster's feature level finds that out and names the level.
+//! A node raises a feature level that is too low for its release. If the level is too high, it gives up and names it.
 
-use std::io::{self, Write};
-use std::net::TcpListener;
 use std::num::NonZeroU64;
 
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
-use walrus_metadata::state::{Command, Outcome};
+use walrus_metadata::state::{Command, Outcome, State};
 use walrus_raft::{MetadataError, Setup};
 use walrus_security::Scram;
 use walrus_security::access::{Change, ChangeError};
@@ -68,9 +66,6 @@ fn a_node_that_was_downgraded_while_the_level_rose_gives_up_and_can_be_upgraded_
 #[test]
 fn a_single_node_gives_up_because_of_its_own_files() {
     let mut cluster = founded_at_level_6();
-    cluster.stop_node(NodeId(1));
-    assert_eq!(refused_level(release(&cluster, 1, &[], "7-8")), Level(6), "it skips a release");
-    cluster.start_with(release(&cluster, 1, &[], "6-7"));
     restart(&mut cluster, 1, "6-7");
     raise_to_7(&cluster);
     cluster.stop_node(NodeId(1));
@@ -78,34 +73,46 @@ fn a_single_node_gives_up_because_of_its_own_files() {
 }
 
 #[test]
-fn a_node_that_is_too_new_or_too_old_is_not_admitted() {
+fn a_node_that_is_too_old_is_not_admitted() {
     let mut cluster = founded_at_level_6();
     restart(&mut cluster, 1, "6-7");
-    assert_eq!(refused_level(release(&cluster, 2, &[NodeId(1)], "7-8")), Level(6));
     raise_to_7(&cluster);
     assert_eq!(refused_level(release(&cluster, 3, &[NodeId(1)], "6")), Level(7));
     assert_eq!(cluster.state().nodes.len(), 1);
 }
 
+fn wait_for_level(cluster: &MetadataCluster, level: Level) {
+    eventually("all nodes are at the level", || cluster.nodes.values().all(|node| node.level() == level));
+}
+
 #[test]
-fn a_node_that_is_told_to_join_a_cluster_of_0_5_0_gives_up_and_names_the_remedy() {
-    let old_node = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let join = vec![old_node.local_addr().expect("is bound").to_string()];
-    std::thread::spawn(move || {
-        let version_and_verdict = [10, 4].map(u32::to_le_bytes).concat();
-        let levels = [4, 5, 5].map(u32::to_le_bytes).concat();
-        let reply = [b"WALRPEER".as_slice(), &version_and_verdict, &[1; 40], &levels].concat();
-        let (mut stream, _) = old_node.accept()?;
-        stream.write_all(&reply)?;
-        io::copy(&mut stream, &mut io::sink())
-    });
+fn the_first_node_of_a_release_raises_a_cluster_that_was_left_below_its_levels() {
+    let mut cluster = MetadataCluster::start_with_levels(3, "6");
+    (1..=3).for_each(|id| restart(&mut cluster, id, "6-7"));
+    assert_eq!(cluster.state().level, Level(6));
 
-    let cluster = MetadataCluster::start(1);
-    let opened = open(Setup { join, ..cluster.setup(NodeId(2), &[]) });
+    restart(&mut cluster, 2, "7-8");
+    wait_for_level(&cluster, Level(7));
+    // The previous release can still return.
+    restart(&mut cluster, 2, "6-7");
+}
 
-    let error = opened.map(drop).expect_err("is refused").to_string();
-    assert!(error.contains("at feature level 5") && error.contains("`walrus-cli mirror`"), "{error}");
-    assert!(!cluster.dir(NodeId(2)).join("cluster.json").exists());
+#[test]
+fn a_stopped_cluster_may_skip_a_release_and_rises_once_its_last_node_is_back() {
+    let mut cluster = MetadataCluster::start_with_levels(3, "6");
+    propose(&cluster.nodes[&NodeId(1)], &create("before"));
+    (1..=3).for_each(|id| cluster.stop_node(NodeId(id)));
+
+    cluster.start_with(release(&cluster, 1, &[], "7-8"));
+    cluster.start_with(release(&cluster, 2, &[NodeId(1)], "7-8"));
+    let upgraded = |state: &State| state.nodes.values().filter(|node| node.levels.max == Level(8)).count();
+    eventually("both are registered", || cluster.nodes[&NodeId(1)].view(upgraded) == 2);
+    propose(&cluster.nodes[&NodeId(1)], &create("after"));
+    assert_eq!(cluster.state().level, Level(6));
+
+    cluster.start_with(release(&cluster, 3, &[NodeId(1), NodeId(2)], "7-8"));
+    wait_for_level(&cluster, Level(7));
+    assert_eq!(cluster.state().topics.len(), 2);
 }
 
 #[test]

@@ -11,7 +11,6 @@
 use std::collections::{BTreeSet, HashSet};
 
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::level::Level;
 use walrus_common::types::{HandoverCause, NodeId, SegmentUid};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_lifecycle::balancer;
@@ -182,8 +181,8 @@ fn validate(
         if must_record && chosen.len() < count {
             return Err(invalid(format!("too few nodes are running to give partition {index} {count} replicas")));
         }
-        if must_record || chosen.len() == count && grows_in_place(state, partition, &chosen) {
-            plan.changes.push(change_to(state, partition, &chosen)?);
+        if must_record || chosen.len() == count && grows_in_place(partition, &chosen) {
+            plan.changes.push(change_to(partition, &chosen));
         }
         plan.assignments.push(Assignment { index: *index, replicas: chosen });
     }
@@ -213,10 +212,8 @@ fn removed_nodes(partition: &PartitionInfo, listed: &[NodeId]) -> BTreeSet<NodeI
 
 /// Returns true if `replicas` are all of the partition's holders and further nodes. Recording that keeps the new copies
 /// on those nodes; repair alone would spread them over the cluster.
-fn grows_in_place(state: &State, partition: &PartitionInfo, replicas: &[NodeId]) -> bool {
-    state.level >= Level::REASSIGNMENTS
-        && replicas.len() > partition.last().replicas.len()
-        && partition.holders_outside(replicas).is_empty()
+fn grows_in_place(partition: &PartitionInfo, replicas: &[NodeId]) -> bool {
+    replicas.len() > partition.last().replicas.len() && partition.holders_outside(replicas).is_empty()
 }
 
 /// Returns the replicas that placement gives the requested leader, with the replication factor `replicas`.
@@ -255,20 +252,11 @@ fn choose_replicas(
 }
 
 /// Returns the change that records a reassignment to `replicas`, in place of any that is in progress.
-fn change_to(state: &State, partition: &PartitionInfo, replicas: &[NodeId]) -> Result<ReassignmentChange, BrokerError> {
-    let index = partition.index;
-    if state.level < Level::REASSIGNMENTS {
-        return Err(invalid(format!(
-            "moving the records of partition {index} off a node needs feature level {}; \
-             run `walrus-cli cluster upgrade`",
-            Level::REASSIGNMENTS
-        )));
-    }
-
+fn change_to(partition: &PartitionInfo, replicas: &[NodeId]) -> ReassignmentChange {
     let from = partition.reassignment.as_deref().cloned();
     let original = from.as_ref().map_or_else(|| partition.last().leader_and_followers(), |it| it.original.clone());
     let to = Some(Reassignment { replicas: replicas.to_vec(), original });
-    Ok(ReassignmentChange { partition_id: partition.id, from, to })
+    ReassignmentChange { partition_id: partition.id, from, to }
 }
 
 /// Returns the error for a partition whose followers the cluster would not choose. It names the valid replica lists.

@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use walrus_common::level::{MOVE_DATA_REMEDY, is_default};
+use walrus_common::level::is_default;
 use walrus_common::types::{Offset, PartitionId, SegmentUid};
 use walrus_metadata::state::segment_spec::record_bytes;
 use walrus_metadata::state::timeline::{RetentionFacts, UNKNOWN_MS};
@@ -39,10 +39,9 @@ impl ManifestError {
     pub(crate) fn at(self, key: String) -> BucketError {
         match self {
             ManifestError::Corrupt(reason) => BucketError::Corrupt { key, reason },
-            ManifestError::OtherFormat(format) => {
-                let remedy = if format < FORMAT { MOVE_DATA_REMEDY } else { "use a newer release of Walrus" };
-                BucketError::Invalid(format!("{key} has format {format}, but this release reads {FORMAT}; {remedy}"))
-            }
+            ManifestError::OtherFormat(format) => BucketError::Invalid(format!(
+                "{key} has format {format}, but this release reads {FORMAT}; use the release that has written it"
+            )),
         }
     }
 }
@@ -232,11 +231,11 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_of_0_5_0_is_refused_and_is_not_mistaken_for_damage() {
+    fn a_manifest_of_another_format_is_refused_and_is_not_mistaken_for_damage() {
         let body = serde_json::to_string(&example()).expect("serializes").replace("durability", "tier");
         let object = format!("{{\"format\":1,\"checksum\":{}}}\n{body}", Crc::of(body.as_bytes()));
         let error = Manifest::decode(object.as_bytes()).expect_err("is refused").at("key".into());
-        assert!(!error.is_damage() && error.to_string().contains(MOVE_DATA_REMEDY), "{error}");
+        assert!(!error.is_damage() && error.to_string().contains("has format 1"), "{error}");
     }
 
     #[test]

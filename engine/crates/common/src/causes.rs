@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
-
 /// Why the recovery of an open segment has begun. It is part of a metadata command, so a new variant needs a new
 /// feature level.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -19,7 +17,7 @@ pub enum RecoveryCause {
     StalledNode,
     /// The leader failed to open or to write the segment.
     FailedWrite,
-    /// The cluster is below [`Level::RECOVERY_CAUSES`].
+    /// The command was written at feature level 6, which names no cause.
     #[default]
     Unknown,
 }
@@ -38,12 +36,6 @@ impl RecoveryCause {
             Self::FailedWrite => "failed_write",
             Self::Unknown => "unknown",
         }
-    }
-
-    /// Returns the cause that a command may name at `level`.
-    #[must_use]
-    pub fn at_level(self, level: Level) -> Self {
-        if level >= Level::RECOVERY_CAUSES { self } else { Self::Unknown }
     }
 }
 

@@ -5,12 +5,14 @@
 //! writes* only what the cluster's level allows. It *accepts* everything that its release understands, because the
 //! nodes learn of a new level at different times.
 //!
-//! | Level | Release | Adds |
-//! |---|---|---|
-//! | 6 | 0.6.0 | Everything |
-//! | 7 | 0.7.0 | The features that have a constant in [`Level`] |
+//! | Level | Release |
+//! |---|---|
+//! | 6 | 0.6.0 |
+//! | 7 | 0.7.0 |
 //!
-//! Compatibility starts with level 6. Levels 1 to 5 belong to 0.5.0 and earlier, whose nodes and files are refused.
+//! *Invariant:* stored data of every level from [`Level::FIRST`] on opens. A node never sends or writes less than its
+//! lowest supported level, and talks to no node that lacks that level. It therefore raises a cluster that it finds at a
+//! lower one, as soon as every registered node allows it.
 //!
 //! CONTRIBUTING.md describes how to put a feature behind a level.
 
@@ -21,11 +23,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 
-/// The remedy for a node, a directory or a bucket from before [`Level::FIRST`].
-pub const MOVE_DATA_REMEDY: &str = "Walrus 0.5.0 and earlier cannot be upgraded in place; start a new cluster, and \
-    move the data with `walrus-cli mirror`, or with `topic backup` and `topic restore` \
-    (see docs/operating.md#upgrades)";
-
 /// A feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -34,32 +31,8 @@ pub struct Level(pub u32);
 impl Level {
     /// The level of empty metadata. The founder's registration raises it, which also causes the first snapshot.
     pub const EMPTY: Level = Level(1);
-    /// The lowest level from which a cluster can be upgraded.
+    /// The lowest level whose stored data opens.
     pub const FIRST: Level = Level(6);
-    /// The metadata records an operator's reassignment until the nodes that it removes hold nothing of the partition.
-    pub const REASSIGNMENTS: Level = Level(7);
-    /// A former leader forwards the writes and reads of Kafka clients that have an old route.
-    pub const OLD_ROUTES: Level = Level(7);
-    /// A leader whose streams are full asks other nodes to test their link.
-    pub const LINK_TESTS: Level = Level(7);
-    /// A leader tells the node that has forwarded a write that it is still working on it.
-    pub const WORKING_FRAMES: Level = Level(7);
-    /// A node that is shutting down says so in its report for the ISR.
-    pub const STOPPING_REPORTS: Level = Level(7);
-    /// Repair and balancing keep several reads of a segment in flight.
-    pub const READ_AHEAD: Level = Level(7);
-    /// The command that begins a recovery names its cause.
-    pub const RECOVERY_CAUSES: Level = Level(7);
-    /// A node that reports its delays adds how fast its disk is writing.
-    pub const DISK_SPEEDS: Level = Level(7);
-    /// The nodes record the space on their disks in the metadata.
-    pub const SPACE_REPORTS: Level = Level(7);
-    /// Sealed segments move only to listed replica sets. Earlier releases would move them off the list again.
-    pub const COPYSETS: Level = Level(7);
-    /// A topic can say in which racks its leaders belong.
-    pub const LEADER_RACKS: Level = Level(7);
-    /// Raft's heartbeats have a short form.
-    pub const SHORT_HEARTBEATS: Level = Level(7);
 }
 
 impl Default for Level {
@@ -84,7 +57,14 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level(6), max: Level(7) };
+    pub const SUPPORTED: Levels = Levels { min: Level(7), max: Level(7) };
+
+    /// Returns the range that a node with these levels registers. It includes the levels that the node can only raise,
+    /// because a cluster rejects a registration that lacks its current level.
+    #[must_use]
+    pub fn registered(self) -> Levels {
+        Levels { min: self.min.min(Level::FIRST), max: self.max }
+    }
 
     pub fn contains(self, level: Level) -> bool {
         (self.min..=self.max).contains(&level)
@@ -117,23 +97,13 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 /// The cluster is at a level that this node does not support, so the node must exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the cluster is at feature level {level}, but this release supports only level {supported}; {}", self.remedy())]
+#[error(
+    "the cluster is at feature level {level}, but this release supports only level {supported}; a level cannot be \
+     lowered, so start a release that supports it"
+)]
 pub struct UnsupportedLevel {
     pub level: Level,
     pub supported: Levels,
-}
-
-impl UnsupportedLevel {
-    fn remedy(self) -> &'static str {
-        if self.level > self.supported.max {
-            "a level cannot be lowered, so start a newer release"
-        } else if self.level < Level::FIRST {
-            MOVE_DATA_REMEDY
-        } else {
-            "run the previous release on every node, raise the level with `walrus-cli cluster upgrade`, and then start \
-             this release again"
-        }
-    }
 }
 
 /// What one node knows about its cluster's level. Shared by the state machine and the peer connections.

@@ -94,9 +94,7 @@ pub enum Rotation {
     /// Leadership moves to the next node at every rollover.
     #[default]
     Always,
-    /// The partition moves when one of its nodes is under [`Pressure`], and to even out the leaders. Release 0.5.0 and
-    /// its backups call this `balance`.
-    #[serde(alias = "balance")]
+    /// The partition moves when one of its nodes is under [`Pressure`], and to even out the leaders.
     Load,
     /// The partition moves only when one of its nodes fails or leaves.
     Never,
@@ -118,6 +116,7 @@ impl FromStr for Rotation {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "always" => Ok(Rotation::Always),
+            // Stored backups and settings can hold either name.
             "load" | "balance" => Ok(Rotation::Load),
             "never" => Ok(Rotation::Never),
             other => Err(format!("expected `load`, `always` or `never`, not `{other}`")),

@@ -57,11 +57,6 @@ pub(crate) fn read<'a>(
     mut variables: Variables,
     warn: &mut impl FnMut(String),
 ) -> Result<Vec<Assignment<'a>>, LoadError> {
-    // After a mere warning, new topics would be less durable than the operator has asked for.
-    if variables.contains_key("WALRUS_DEFAULT_TIER") {
-        return Err(LoadError("WALRUS_DEFAULT_TIER is not a setting; use WALRUS_DEFAULT_DURABILITY".into()));
-    }
-
     let mut assignments = Vec::new();
     for setting in settings {
         let mut found: Vec<_> = setting.names().filter_map(|name| variables.remove_entry(&variable_of(name))).collect();

@@ -4,8 +4,7 @@
 //! `Config::default`. The settings of a topic are not flags; see `walrus_broker::settings`.
 //!
 //! [`Config`] is the only definition of the settings. A new field gets its `WALRUS_*` variable, its key in the file and
-//! its line in `--check-config` from there, and accepts units if its value is named `BYTES` or `MS`. A renamed flag
-//! keeps its old name as a hidden alias for one release.
+//! its line in `--check-config` from there, and accepts units if its value is named `BYTES` or `MS`.
 
 mod address;
 pub mod command;

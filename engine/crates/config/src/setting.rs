@@ -77,12 +77,7 @@ impl Setting {
             Kind::List | Kind::Other => return Ok(value.clone()),
             Kind::Switch | Kind::Bool => {
                 let parsed = BoolishValueParser::new().parse_ref(&Command::new("walrus"), None, value);
-                let expected = match self.name.as_str() {
-                    // In 0.6.0, its value was a list of names.
-                    "group-extensions" => "use true in place of `all` or a list of names, and false in place of `none`",
-                    _ => "expected true or false",
-                };
-                parsed.map_err(|_| expected)?.to_string()
+                parsed.map_err(|_| "expected true or false")?.to_string()
             }
             Kind::Bytes | Kind::Millis if text.parse::<u64>().is_ok() => return Ok(value.clone()),
             Kind::Bytes => parse_bytes(&text).ok_or("expected bytes, or a size such as 512MiB or 20MB")?.to_string(),

@@ -94,9 +94,7 @@ impl Error {
             StoreError::IdentityLost { path, .. }
             | StoreError::StampMismatch { path }
             | StoreError::ForeignFiles { path, .. } => Error::Mismatch { path },
-            StoreError::OlderFormat { path, found } | StoreError::NewerFormat { path, found } => {
-                Error::UnsupportedFormat { path, found }
-            }
+            StoreError::UnknownFormat { path, found } => Error::UnsupportedFormat { path, found },
             other => Error::Storage(other.into()),
         }
     }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use walrus_common::disk_space::DiskSpace;
-use walrus_common::level::Level;
 use walrus_common::platform::exec;
 use walrus_context::jobs::{BoxFuture, Job, JobResult, Outcome, Pace};
 use walrus_metadata::state::{Command, Incarnation, State};
@@ -32,7 +31,7 @@ impl Job for SpaceReportJob {
         Box::pin(async move {
             let context = self.log.context();
             let node_id = context.config.node_id;
-            if !context.metadata.view(|state| state.level >= Level::SPACE_REPORTS && state.nodes.len() > 1) {
+            if context.metadata.view(|state| state.nodes.len() <= 1) {
                 return Ok(Outcome::Done);
             }
             // A proposal would wait for a majority that may not come.

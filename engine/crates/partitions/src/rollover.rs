@@ -364,7 +364,6 @@ fn is_transient(error: &MetadataError) -> bool {
 /// Requests recovery of the segments, and retries until the metadata shows that it has started. The Raft leader chooses
 /// the recoverer.
 pub async fn begin_seal(log: &Log, mut segments: Vec<SegmentAt>, cause: RecoveryCause) {
-    let cause = cause.at_level(log.context.metadata.level());
     let stopped = log.context.shutdown.stopped();
     tokio::pin!(stopped);
     loop {

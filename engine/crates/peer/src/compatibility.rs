@@ -15,11 +15,6 @@ impl PeerLevels {
         PeerLevels { supported: node.supported(), applied: node.applied() }
     }
 
-    /// Returns true if the node runs a release that no cluster can be upgraded from.
-    pub(crate) fn predates_first_level(self) -> bool {
-        self.supported.max < Level::FIRST
-    }
-
     /// Returns true if both nodes support a level that the cluster has not passed.
     pub(crate) fn is_compatible_with(self, other: PeerLevels) -> bool {
         let lowest = |node: PeerLevels| node.supported.min.max(node.applied);
@@ -38,6 +33,8 @@ mod tests {
             (node("6", 6), node("6-7", 6), true),
             (node("6", 6), node("6-7", 7), false),
             (node("6", 6), node("7-8", 6), false),
+            (node("6", 6), node("7", 6), false),
+            (node("6-7", 6), node("7", 6), true),
             // A node that has just joined has applied nothing yet.
             (node("6-7", 7), node("7-8", 6), true),
         ] {

@@ -300,10 +300,6 @@ impl Peers {
     /// Stops this node if `answer` shows that its release does not suit the cluster, or that its cluster was replaced.
     fn stop_if_obsolete(&self, address: &str, answer: &HelloReply) {
         match answer.verdict {
-            // Such a cluster can never reach a level of this release, so waiting would not help.
-            Verdict::Incompatible if answer.levels.predates_first_level() => {
-                self.level().refuse(answer.levels.applied);
-            }
             Verdict::Incompatible => {
                 // The node watches the tracker for a failed check.
                 let _ = self.level().check_reached(answer.levels.applied);

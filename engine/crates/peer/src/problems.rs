@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_common::level::MOVE_DATA_REMEDY;
 use walrus_common::types::NodeId;
 
 use crate::compatibility::PeerLevels;
@@ -40,15 +39,11 @@ impl Problems {
         if !self.is_new(address, &format!("{peer:?}")) {
             return;
         }
-        let remedy = if peer.predates_first_level() {
-            MOVE_DATA_REMEDY
-        } else {
-            "run a release that supports the cluster's level on every node, and skip no release"
-        };
         tracing::error!(
             peer = %node_id, address, own_levels = %own.supported, peer_levels = %peer.supported,
             cluster_level = %own.applied.max(peer.applied),
-            "failed to connect to a node because no feature level suits both; {remedy}"
+            "failed to connect to a node because no feature level suits both; upgrade a running cluster one release at \
+             a time, or stop all its nodes first"
         );
     }
 }

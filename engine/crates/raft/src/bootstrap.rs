@@ -242,7 +242,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         peer_address: setup.peer_address.clone(),
         client_address: setup.client_address.clone(),
         listeners: setup.client_listeners.clone(),
-        levels: setup.levels,
+        levels: setup.levels.registered(),
     };
 
     let identity = if let Some(identity) = files.identity.clone() {
@@ -417,6 +417,7 @@ fn spawn_tasks(
     tokio::spawn(read_index::serve_catch_ups(Arc::clone(raft_node)));
     tokio::spawn(holder::run(Arc::clone(raft_node)));
     tokio::spawn(self_check::watch_stalls(Arc::clone(raft_node), disk_test));
+    tokio::spawn(membership::raise_level(Arc::clone(raft_node)));
     tokio::spawn(membership::register(Arc::clone(raft_node)));
     tokio::spawn(security::report(Arc::clone(raft_node)));
     tokio::spawn(voters::reconcile(Arc::clone(raft_node)));

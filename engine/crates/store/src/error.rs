@@ -95,27 +95,12 @@ pub enum StoreError {
         path: PathBuf,
         count: usize,
     },
-    /// The directory was written by Walrus 0.5.0 or earlier. Nothing in it was changed.
+    /// The directory has a format that this release does not know. Nothing in it was changed.
     #[error(
-        "{path} has store format {found}, of Walrus 0.5.0 or earlier, but this release reads only format \
-         {STORE_VERSION}. No file was changed. Run the old release on this directory, and copy the topics to a new \
-         cluster with `walrus-cli mirror`, or with `walrus-cli topic backup` and `topic restore`; see \
-         docs/operating.md#upgrades"
+        "{path} has store format {found}, but this release reads only format {STORE_VERSION}. No file was changed. Run \
+         the release that has written this directory; see docs/operating.md#upgrades"
     )]
-    OlderFormat {
-        /// Path of `store.json`.
-        path: PathBuf,
-        /// The directory's version.
-        found: u32,
-    },
-    /// The directory was written by a later release. Nothing in it was changed.
-    #[error(
-        "{path} has store format {found}, of a later release, but this release reads only format {STORE_VERSION}. No \
-         file was changed. Run the later release on this directory. To go back, copy the topics from there to a new \
-         cluster with `walrus-cli mirror`, or with `walrus-cli topic backup` and `topic restore`; see \
-         docs/operating.md#upgrades"
-    )]
-    NewerFormat {
+    UnknownFormat {
         /// Path of `store.json`.
         path: PathBuf,
         /// The directory's version.

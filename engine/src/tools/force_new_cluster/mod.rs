@@ -13,7 +13,6 @@ use std::path::Path;
 
 use serde::Serialize;
 use walrus_common::collections::{CollectOrdered, SortCold};
-use walrus_common::level::Levels;
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_coordinators::internal_topic::TRANSACTIONS;
 use walrus_metadata::state::{Holdings, Remains, State};
@@ -158,9 +157,7 @@ pub(super) fn run(out: &mut impl Write, dir: &Path, options: Options<'_>) -> Res
 
 fn read_metadata(dir: &Path) -> Result<StoppedMetadata, ToolError> {
     let metadata = StoppedMetadata::read(&dir.join("metadata")).map_err(|mut errors| errors.swap_remove(0))?;
-    let metadata = metadata.ok_or_else(no_metadata)?;
-    metadata.check_level(Levels::SUPPORTED).map_err(MetadataError::from)?;
-    Ok(metadata)
+    metadata.ok_or_else(no_metadata)
 }
 
 fn no_metadata() -> ToolError {

@@ -88,26 +88,7 @@ fn aliases_and_the_variables_of_the_original_walrus_work() {
 }
 
 #[test]
-fn the_former_name_of_the_default_durability_is_an_error_in_every_source() {
-    assert!(walrus_config::command().try_get_matches_from(["walrus", "--default-tier=synced"]).is_err());
-    for (variables, file) in [("WALRUS_DEFAULT_TIER=synced", ""), ("", "default-tier = 'synced'")] {
-        let error = load("", variables, file).expect_err("is not a setting");
-        assert!(error.to_lowercase().replace('_', "-").contains("default-tier"), "{error}");
-    }
-}
-
-#[test]
-fn a_former_value_of_the_group_extensions_is_an_error_that_names_its_replacement() {
-    for value in ["all", "none", "backoff,exact-polls"] {
-        for loaded in [
-            load(&format!("--group-extensions {value}"), "", ""),
-            load("--dev", &format!("WALRUS_GROUP_EXTENSIONS={value}"), ""),
-            load("", "", &format!("group-extensions = '{value}'")),
-        ] {
-            let error = loaded.expect_err(value);
-            assert!(error.contains("true in place of `all`") && error.contains("false in place of `none`"), "{error}");
-        }
-    }
+fn the_group_extensions_are_on_except_with_dev() {
     let flags = ["", "--group-extensions false", "--dev", "--dev --group-extensions true"];
     assert_eq!(flags.map(|flags| config(flags, "", "").groups.has_extensions), [true, false, false, true]);
 }

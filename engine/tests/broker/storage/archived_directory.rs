@@ -20,7 +20,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::{Request, StrBytes};
 use kafka_protocol::records::{Compression, RecordBatchDecoder};
 use serde_json::{Value, json};
-use walrus_common::level::Levels;
+use walrus_common::level::{Level, Levels};
 use walrus_common::platform::disk::{Disk, RealDisk};
 use walrus_common::records::kafka::HEADER_BYTES;
 use walrus_testkit::compression::with_records;
@@ -42,7 +42,7 @@ fn opens_with_records_settings_and_offsets_intact() {
         write_archive(&newest);
     }
 
-    (Levels::SUPPORTED.min.0..=Levels::SUPPORTED.max.0).for_each(|level| check_archive(&archive_of(level)));
+    (Level::FIRST.0..=Levels::SUPPORTED.max.0).for_each(|level| check_archive(&archive_of(level)));
 }
 
 fn check_archive(archive: &Path) {
@@ -52,6 +52,9 @@ fn check_archive(archive: &Path) {
         config.group_retention_ms = 0;
     });
     check_contents(&mut broker.client());
+    eventually("the level is one of this release", || {
+        broker.client().json("METRICS")["walrus"]["feature_level"].as_u64() >= Some(Levels::SUPPORTED.min.0.into())
+    });
     // Check again after this build has rewritten the files that it updates at startup and shutdown.
     broker.restart();
     let client = &mut broker.client();

@@ -70,7 +70,7 @@ fn refusal(dir: &Path, arguments: &[&str], target: &Path) -> String {
 }
 
 #[test]
-fn the_directory_of_another_release_is_refused_unchanged_with_the_way_to_move_its_data() {
+fn the_directory_of_another_release_is_refused_unchanged() {
     let root = crashed_directory();
     let dir = root.path();
     let segment = segment_files(dir).remove(0);
@@ -83,20 +83,20 @@ fn the_directory_of_another_release_is_refused_unchanged_with_the_way_to_move_it
         (FORCE_NEW_CLUSTER, dir),
         (&["force-new-cluster", "--yes", "--keep-nodes=1", &plan], dir),
     ];
-    let refuses = |version: u32, writer: &str| {
+    let refuses = |version: u32| {
         fs::write(dir.join("store.json"), store_json(version)).expect("writes");
         for (arguments, target) in commands {
             let output = refusal(dir, arguments, target);
-            assert!(output.contains(&format!("has store format {version}, of {writer}")), "{output}");
-            assert!(output.contains("walrus-cli mirror") && output.contains("docs/operating.md#upgrades"), "{output}");
+            assert!(output.contains(&format!("has store format {version}, but this release reads")), "{output}");
+            assert!(output.contains("docs/operating.md#upgrades"), "{output}");
         }
     };
 
-    refuses(5, "Walrus 0.5.0 or earlier");
-    refuses(STORE_VERSION + 1, "a later release");
+    refuses(5);
+    refuses(STORE_VERSION + 1);
     // A copy of a directory may lack the lock file.
     fs::remove_file(dir.join("LOCK")).expect("the broker has left one");
-    refuses(1, "Walrus 0.5.0 or earlier");
+    refuses(1);
 }
 
 /// Such a directory could be that of any release.

@@ -64,6 +64,21 @@ fn a_cluster_is_restored_with_its_settings_and_groups() {
     assert_eq!((new.records("orders").len(), new.records("orders --group g").len()), (101, 0));
 }
 
+/// Revision 870f62f0 has made this backup. It has other names for the durability and the rotation.
+#[test]
+fn the_oldest_backup_of_its_format_is_restored() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.run("topic restore --from tests/clients/records/golden/backup-1");
+
+    let orders = settings(&cli, "orders");
+    assert_eq!(["durability", "rotation", "acks"].map(|name| &orders[name]), ["synced", "load", "all"]);
+    assert_eq!(settings(&cli, "table")["durability"], "page-cache");
+    assert_eq!(cli.run("consume orders --partition 0"), "1\n2\n3\n");
+    assert_eq!((cli.records("orders").len(), cli.records("orders --group g").len()), (4, 3));
+    assert_eq!(cli.run("consume table"), "old\nnew\n");
+}
+
 #[test]
 fn a_tiered_topic_is_restored_to_a_cluster_without_a_bucket() {
     let [bucket, backup] = [(); 2].map(|()| tempfile::tempdir().unwrap());

@@ -30,15 +30,7 @@ fn values(cluster: &Cluster, topic: &str) -> Vec<String> {
 
 #[test]
 fn batches_follow_a_moving_leader_in_order_and_other_topics_are_unaffected() {
-    follow_a_moving_leader(&Cluster::start(3));
-}
-
-#[test]
-fn batches_are_forwarded_at_the_previous_feature_level_too() {
-    follow_a_moving_leader(&Cluster::start_with(3, &["--test-levels", "6"]));
-}
-
-fn follow_a_moving_leader(cluster: &Cluster) {
+    let cluster = &Cluster::start(3);
     cluster.register("moves", &["segment_entries=10", "rotate=always"]);
     cluster.register("stays", &[]);
     let mut stream =

@@ -136,15 +136,6 @@ fn only_a_former_leader_forwards_and_only_for_an_unknown_client() {
 }
 
 #[test]
-fn nothing_is_forwarded_while_a_node_may_be_too_old_for_it() {
-    let cluster = Cluster::start_with(3, &["--test-levels", "6"]);
-    let (former, _) = move_once(&cluster, 3);
-    let mut stream = connect_to(&cluster, former);
-    assert_eq!(produce(&mut stream, plain()).0, NOT_LEADER_OR_FOLLOWER);
-    assert_eq!(fetch(&mut stream, SEGMENT, 11).error_code, NOT_LEADER_OR_FOLLOWER);
-}
-
-#[test]
 fn the_leader_applies_the_topics_rules_to_a_forwarded_batch() {
     let cluster = Cluster::start_with(3, &STILL);
     let (former, _) = move_once(&cluster, 1);

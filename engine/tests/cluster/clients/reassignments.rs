@@ -145,13 +145,3 @@ fn a_higher_replication_factor_is_listed_until_the_listed_nodes_have_all_segment
     eventually("the reassignment is complete", || listed(&cluster).is_none());
     assert_eq!(holders(&cluster), [1, 2]);
 }
-
-#[test]
-fn at_the_previous_feature_level_only_a_plan_that_removes_no_node_is_accepted() {
-    let cluster = Cluster::start_with(2, &["--test-levels", "6"]);
-    cluster.register("t", &["rotate=never"]);
-    reassign(&cluster, &[2, 1]);
-    reassign(&cluster, &[1, 2]);
-    let (code, message) = alter(&cluster, Some(&[1]));
-    assert!(code == 39 && message.contains("cluster upgrade"), "{message}");
-}

@@ -26,7 +26,7 @@ fn a_write_that_waits_for_a_stalled_disk_is_returned_once_the_lease_is_lost() {
     node.client().put("t", b"opens the segment").expect("is stored");
     let (partition, record) = (node.log().partitions().get("t").expect("exists"), vec![0; 1 << 20]);
     let (at, take) = (partition.last_at(), SplitPolicy::UpToLimit);
-    let group = ForwardedGroup { partition: "t", at, take, records: vec![&record], is_batch: false };
+    let group = ForwardedGroup { partition: "t", at, take, records: vec![&record] };
     let _stall = disk.hang();
     node.runtime.block_on(async {
         eventually("the write buffers are full", || {

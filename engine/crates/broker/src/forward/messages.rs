@@ -13,9 +13,8 @@
 //! WORKING    no body; may precede the response to a WRITE any number of times
 //! error      │ u32 JSON bytes │ JSON: [kind, text] │
 //! ```
-//! A group's content is 0 for records that may be split, 1 for records that may not, and 2 for one Kafka batch, which
-//! is encoded like one record and sent only at level 6. The metadata index is the sender's applied Raft index. A receiver that is behind
-//! catches up before it handles the request.
+//! A group's content is 0 for records that may be split, and 1 for records that may not. The metadata index is the
+//! sender's applied Raft index. A receiver that is behind catches up before it handles the request.
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -151,29 +150,18 @@ pub struct ForwardedGroup<'a> {
     /// Whether the records may be split at a segment boundary.
     pub take: SplitPolicy,
     pub records: Vec<&'a [u8]>,
-    /// The only element of `records` is a Kafka batch that was produced with `acks=0`.
-    pub is_batch: bool,
 }
 
+const CONTENT_SPLITTABLE: u8 = 0;
 const CONTENT_ATOMIC: u8 = 1;
-const CONTENT_BATCH: u8 = 2;
 
-/// Encodes a [`ForwardedGroup`] of records.
+/// Encodes a [`ForwardedGroup`].
 #[cfg_attr(feature = "testing", visibility::make(pub))]
 pub(crate) fn put_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, take: SplitPolicy, records: &[&[u8]]) {
-    put_content(out, partition, at, if take == SplitPolicy::AllOrNone { CONTENT_ATOMIC } else { 0 }, records);
-}
-
-/// Encodes a [`ForwardedGroup`] of one Kafka batch.
-pub fn put_batch_group(out: &mut Vec<u8>, partition: &str, at: SegmentAt, batch: &[u8]) {
-    put_content(out, partition, at, CONTENT_BATCH, &[batch]);
-}
-
-fn put_content(out: &mut Vec<u8>, partition: &str, at: SegmentAt, content: u8, records: &[&[u8]]) {
     out.put_u16_le(partition.len() as u16);
     out.put_slice(partition.as_bytes());
     put_at(out, at);
-    out.put_u8(content);
+    out.put_u8(if take == SplitPolicy::AllOrNone { CONTENT_ATOMIC } else { CONTENT_SPLITTABLE });
     let bytes: usize = records.iter().map(|record| PREFIX_BYTES + record.len()).sum();
     out.put_u32_le(bytes as u32);
     records.iter().for_each(|record| put_record(out, record));
@@ -183,17 +171,14 @@ fn put_content(out: &mut Vec<u8>, partition: &str, at: SegmentAt, content: u8, r
 pub fn take_group<'a>(body: &mut &'a [u8]) -> Option<ForwardedGroup<'a>> {
     let partition = take_counted(body, |body| body.try_get_u16_le().ok().map(usize::from))?;
     let at = take_at(body)?;
-    let content = body.try_get_u8().ok()?;
-    let take = if content == CONTENT_ATOMIC { SplitPolicy::AllOrNone } else { SplitPolicy::UpToLimit };
+    let take = match body.try_get_u8().ok()? {
+        CONTENT_SPLITTABLE => SplitPolicy::UpToLimit,
+        CONTENT_ATOMIC => SplitPolicy::AllOrNone,
+        _ => return None,
+    };
     let records = take_counted(body, |body| body.try_get_u32_le().ok().map(|bytes| bytes as usize))?;
     let records = Records::parse(records).ok()?.iter().collect();
-    Some(ForwardedGroup {
-        partition: std::str::from_utf8(partition).ok()?,
-        at,
-        take,
-        records,
-        is_batch: content == CONTENT_BATCH,
-    })
+    Some(ForwardedGroup { partition: std::str::from_utf8(partition).ok()?, at, take, records })
 }
 
 fn take_counted<'a>(body: &mut &'a [u8], count: impl FnOnce(&mut &'a [u8]) -> Option<usize>) -> Option<&'a [u8]> {
@@ -323,6 +308,19 @@ fn take_error(body: &mut Bytes) -> Option<BrokerError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// At level 6, a Kafka batch has the content 2. It would be stored as a record of the text protocol.
+    #[test]
+    fn a_group_with_an_unknown_content_is_malformed() {
+        let at = take_at(&mut &[1; 24][..]).expect("is complete");
+        let mut bytes = Vec::new();
+        put_group(&mut bytes, "t", at, SplitPolicy::AllOrNone, &[]);
+        assert!(take_group(&mut &bytes[..]).is_some_and(|group| group.take == SplitPolicy::AllOrNone));
+
+        let content = bytes.len() - size_of::<u32>() - 1;
+        bytes[content] = 2;
+        assert!(take_group(&mut &bytes[..]).is_none());
+    }
 
     #[test]
     fn write_outcomes_round_trip() {

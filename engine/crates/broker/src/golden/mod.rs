@@ -11,7 +11,7 @@ use walrus_store::SplitPolicy;
 use super::BrokerResponse;
 use super::forward::batches::{BatchOutcome, ForwardedProduce};
 use super::forward::messages::{
-    BrokerRequest, Remainder, WriteOutcome, put_batch_group, put_group, put_response, put_written,
+    BrokerRequest, Remainder, WriteOutcome, put_group, put_response, put_written,
 };
 use super::share_groups::peers;
 
@@ -58,11 +58,4 @@ fn forwarded_writes_and_responses() {
     ];
     let responses = responses.map(|response| written(|out| put_response(out, &response)));
     golden::check_bytes(golden::fixture!("forwarded.hex"), groups.into_iter().chain(outcomes).chain(responses));
-}
-
-#[test]
-fn forwarded_batches() {
-    let at = SegmentAt { uid: SegmentUid { partition_id: PartitionId(2), number: 3 }, epoch: Epoch(4) };
-    let group = written(|out| put_batch_group(out, "orders/1", at, b"abc"));
-    golden::check_bytes(golden::fixture!("forwarded_batch.hex"), [group]);
 }

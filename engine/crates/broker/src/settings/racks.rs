@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use walrus_common::collections::CollectOrdered;
-use walrus_common::level::Level;
 use walrus_common::topic_settings::clip;
 use walrus_metadata::state::State;
 
@@ -13,12 +12,11 @@ use super::kind::items;
 #[derive(Debug, Clone)]
 pub(super) struct KnownRacks {
     pub(super) names: BTreeSet<String>,
-    pub(super) level: Level,
 }
 
 impl KnownRacks {
     pub(super) fn of(state: &State) -> Self {
-        KnownRacks { names: state.racks().into_iter().map(str::to_owned).collect_ordered(), level: state.level }
+        KnownRacks { names: state.racks().into_iter().map(str::to_owned).collect_ordered() }
     }
 
     /// Fails if the new `value` adds a rack that no node is in.
@@ -26,10 +24,6 @@ impl KnownRacks {
     /// The racks of the `current` value pass. A tool that sends all settings again must not fail because a rack has lost
     /// its last node.
     pub(super) fn check(&self, value: &str, current: &str) -> Result<(), String> {
-        if !value.is_empty() && self.level < Level::LEADER_RACKS {
-            return Err(format!("it needs feature level {}; run `walrus-cli cluster upgrade`", Level::LEADER_RACKS));
-        }
-
         let is_known = |rack: &&str| self.names.contains(*rack) || items(current).any(|it| it == *rack);
         let Some(unknown) = items(value).find(|rack| !is_known(rack)).map(clip) else { return Ok(()) };
         if self.names.is_empty() {

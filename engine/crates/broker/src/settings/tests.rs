@@ -7,14 +7,11 @@ fn new_topic() -> TopicConfig {
 }
 
 fn of(node: &Config) -> Defaults<'_> {
-    Defaults { node, members: 3, cluster: TopicDefaults::default(), racks: Some(racks(&["a", "b"], 7)) }
+    Defaults { node, members: 3, cluster: TopicDefaults::default(), racks: Some(racks(&["a", "b"])) }
 }
 
-fn racks(names: &[&str], level: u32) -> KnownRacks {
-    KnownRacks {
-        names: names.iter().map(|name| (*name).to_owned()).collect(),
-        level: walrus_common::level::Level(level),
-    }
+fn racks(names: &[&str]) -> KnownRacks {
+    KnownRacks { names: names.iter().map(|name| (*name).to_owned()).collect() }
 }
 
 fn changed(config: TopicConfig, name: &str, operation: Operation, value: &str) -> Result<TopicConfig, BrokerError> {
@@ -231,10 +228,8 @@ fn leader_racks_must_have_a_node_unless_the_topic_has_them_already() {
     assert_eq!(reported(&with(&[(NAME, "b, a")]), NAME), ("b,a".to_owned(), Source::Topic));
     assert!(["a,a", "a,,b", "c"].iter().all(|value| changed(with(&[]), NAME, Operation::Set, value).is_err()));
 
-    let known = racks(&["a", "b"], 7);
+    let known = racks(&["a", "b"]);
     assert_eq!(known.check("a,c", ""), Err("no node is in rack `c`; the racks are a, b".to_owned()));
     assert_eq!(known.check("a,c", "c"), Ok(()));
-    assert!(racks(&[], 7).check("a", "").is_err_and(|error| error.contains("--rack")));
-    assert!(racks(&["a"], 6).check("a", "").is_err_and(|error| error.contains("cluster upgrade")));
-    assert_eq!(racks(&["a"], 6).check("", ""), Ok(()));
+    assert!(racks(&[]).check("a", "").is_err_and(|error| error.contains("--rack")));
 }

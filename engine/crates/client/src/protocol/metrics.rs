@@ -42,13 +42,10 @@ pub struct BrokerMetrics {
     pub unreadable_replicas: u64,
     pub data_loss_events: u64,
     /// The open segments whose recovery has begun on this node since it started.
-    #[serde(default)]
     pub recoveries: BTreeMap<RecoveryCause, u64>,
     /// The times that this node has taken over a partition from another since it started.
-    #[serde(default)]
     pub leader_changes: BTreeMap<LeaderChangeCause, u64>,
     /// The replication streams from this node that are connected.
-    #[serde(default)]
     pub peers: Vec<PeerLink>,
     pub connections: u64,
     pub connections_max: u64,
@@ -132,7 +129,6 @@ pub struct BalanceMetrics {
     /// Number of times that this node, as the Raft leader, found no open segment to move.
     pub balanced_checks: u64,
     /// Number of partitions that the last such check would have moved, had it ignored pressure and slow links.
-    #[serde(default)]
     pub held_back_partitions: u64,
     /// This node's `--balance-delay-ms`.
     pub delay_ms: u64,

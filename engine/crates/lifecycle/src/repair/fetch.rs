@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use walrus_common::collections::SortCold;
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_metadata::state::segment_spec::segment_spec;
 use walrus_metadata::state::{Phase, SegmentInfo};
@@ -82,8 +81,7 @@ impl Fetcher {
 
         let ahead = match active {
             Some(ahead) => ahead,
-            None if requests == 1 || log.context().metadata.level() < Level::READ_AHEAD => return None,
-            None if log.is_unresponsive(source) => return None,
+            None if requests == 1 || log.is_unresponsive(source) => return None,
             None => ReadAhead::new(source, segment_spec(partition.id, &partition.config(), info).into(), FETCH_BYTES),
         };
         self.ahead.insert(ahead).read(log, from, requests).await

@@ -232,9 +232,9 @@ pub enum Command {
         /// The new replica set. Each replica is complete, verified and fsynced.
         to: Vec<Replica>,
     },
-    /// Records the space on a node's disk. Needs [`Level::SPACE_REPORTS`].
+    /// Records the space on a node's disk.
     ReportSpace { by: Incarnation, space: DiskSpace },
-    /// Starts, replaces or cancels reassignments. Needs [`Level::REASSIGNMENTS`].
+    /// Starts, replaces or cancels reassignments.
     Reassign { changes: Vec<ReassignmentChange> },
     /// Records that no replica of a sealed segment holds more than its first `left` records.
     RecordLoss {

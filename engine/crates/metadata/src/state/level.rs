@@ -19,6 +19,11 @@ impl State {
         if blocking.is_empty() { Outcome::Applied(vec![true]) } else { Outcome::BlockedBy(blocking) }
     }
 
+    /// Returns true if the cluster has been founded below `level`, and all its nodes support that level.
+    pub fn can_rise_to(&self, level: Level) -> bool {
+        self.level < level && !self.nodes.is_empty() && self.nodes.values().all(|node| node.levels.contains(level))
+    }
+
     pub(super) fn set_level(&mut self, level: Level) -> Outcome {
         let outcome = self.check_level(level);
         if matches!(outcome, Outcome::Applied(_)) {

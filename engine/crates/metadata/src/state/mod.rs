@@ -118,7 +118,7 @@ pub struct State {
     /// Identifies this cluster in its bucket.
     #[serde(default, skip_serializing_if = "is_default")]
     pub owner_tokens: OwnerTokens,
-    /// The space that each node has last reported. It is empty below [`Level::SPACE_REPORTS`].
+    /// The space that each node has last reported.
     #[serde(default, skip_serializing_if = "is_default")]
     pub spaces: BTreeMap<NodeId, DiskSpace>,
 }

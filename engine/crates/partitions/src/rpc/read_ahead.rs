@@ -28,7 +28,7 @@ pub struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Sends nothing yet. The cluster must be at [`walrus_common::level::Level::READ_AHEAD`].
+    /// Sends nothing yet.
     pub fn new(source: NodeId, spec: Spec, max_bytes: usize) -> Self {
         ReadAhead { source, spec, max_bytes, next: 0, pipeline: None }
     }

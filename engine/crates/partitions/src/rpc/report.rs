@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use walrus_common::collections::SortCold;
-use walrus_common::level::Level;
 use walrus_metadata::balance::pressure::HotSegment;
 use walrus_metadata::state::{SegmentAt, segment_spec};
 use walrus_store::Segment;
@@ -23,7 +22,7 @@ pub(crate) fn replica_lag(log: &Log) -> ReplicaLagReport {
     let (disconnected, followers) = log.led.lagging();
     let lagging =
         log.context.metadata.view(|state| log.incomplete_segments.lagging_partitions(state, &log.replicas.me));
-    let is_stopping = log.context.shutdown.is_leaving() && log.context.metadata.level() >= Level::STOPPING_REPORTS;
+    let is_stopping = log.context.shutdown.is_leaving();
     let incarnation_id = log.context.metadata.incarnation_id();
     ReplicaLagReport { incarnation_id, lagging, disconnected, followers, is_stopping }
 }

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 
 use crate::Log;
@@ -27,7 +26,7 @@ const BYTES_MIN: u64 = 256 << 10;
 
 /// Starts a test on behalf of a segment whose commits are slow, unless there has been one recently.
 pub(super) fn start(log: &Arc<Log>, leading: &LedSegment) {
-    if log.context.metadata.level() < Level::LINK_TESTS || !log.link_test.begin() {
+    if !log.link_test.begin() {
         return;
     }
 

@@ -93,8 +93,7 @@ async fn check(raft_node: &RaftNode, detector: &mut Detector) {
     // Stop granting leases to these nodes while their segments are being fenced. There must be no await between
     // checking the leases and this call, or a node could get a new lease and keep serving a segment that it has lost.
     granter.set_reassigning(&lost, true);
-    let cause = RecoveryCause::ExpiredLease.at_level(raft_node.view.level.applied());
-    let command = Command::BeginSeal { segments, recoverers, cause };
+    let command = Command::BeginSeal { segments, recoverers, cause: RecoveryCause::ExpiredLease };
     let written = timeout(write_timeout, write(raft_node, Some(term), vec![command])).await;
     if written.is_err() {
         // The quorum is lost and the entry's fate is unknown. Grant these nodes no lease until a quorum responds or

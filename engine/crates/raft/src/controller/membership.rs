@@ -115,6 +115,26 @@ pub(crate) async fn introduce(raft_node: Arc<RaftNode>, addresses: Vec<String>) 
     }
 }
 
+/// Raises the cluster's feature level to the lowest that this release supports, once every registered node allows it.
+///
+/// Until then, a node of the previous release sends messages that this one rejects, and a release that cannot decode
+/// this node's commands would still try to open its directory.
+pub(crate) async fn raise_level(raft_node: Arc<RaftNode>) {
+    let level = raft_node.view.level.supported().min;
+    let mut applied = raft_node.view.index();
+    while raft_node.view.level.applied() < level {
+        if raft_node.view.read(|state| state.can_rise_to(level)) {
+            if let Ok(Outcome::Applied(_)) = raft_node.propose(Command::SetLevel { level }).await {
+                tracing::info!(%level, "raised the cluster's feature level to the lowest that this release supports");
+                return;
+            }
+            sleep(RETRY).await;
+        } else if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Registers this incarnation, and registers it again whenever the metadata disagrees.
 pub(crate) async fn register(raft_node: Arc<RaftNode>) {
     let mut applied = raft_node.view.index();

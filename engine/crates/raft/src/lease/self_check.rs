@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use walrus_common::level::Level;
 use walrus_common::platform::clock::Instant;
 use walrus_common::types::{Delays, Pressure};
 use walrus_store::{Health, STALL_TIMEOUT};
@@ -151,11 +150,10 @@ pub(crate) async fn watch_stalls(raft_node: Arc<RaftNode>, mut disk_test: DiskTe
             self_check.clear_pending();
         }
 
-        let reports_speed = raft_node.view.level.applied() >= Level::DISK_SPEEDS;
         let own = Delays {
             disk_ms: to_ms(disk_wait.max(tested)),
             threads_ms: to_ms(threads_wait),
-            disk_bytes_per_s: if reports_speed { disk_speed.bytes_per_s() } else { 0 },
+            disk_bytes_per_s: disk_speed.bytes_per_s(),
         };
         raft_node.delays.update(own, raft_node.delay_report_lifetime());
         raft_node.compare_delays();

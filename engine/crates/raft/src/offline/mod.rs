@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
-use walrus_common::level::{LevelTracker, Levels, UnsupportedLevel};
+use walrus_common::level::{LevelTracker, Levels};
 use walrus_common::platform::atomic_file::sync_dir;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::platform::random::random_u128;
@@ -98,16 +98,6 @@ impl StoppedMetadata {
             return Err(MetadataError::forgotten(&self.dir.join(LOG), MISMATCH));
         }
         self.identity.check(&self.dir.join(IDENTITY), member)
-    }
-
-    /// Fails if this node has run in a cluster whose feature level is below the `supported` ones.
-    ///
-    /// A node that has not applied its own registration passes. It was stopped while it replayed the Raft log, whose
-    /// first entries may be from a level that the cluster left long ago.
-    pub fn check_level(&self, supported: Levels) -> Result<(), UnsupportedLevel> {
-        let level = self.state.level;
-        let is_registered = self.state.generation(self.node_id()) == Some(self.identity.generation);
-        if is_registered && level < supported.min { Err(UnsupportedLevel { level, supported }) } else { Ok(()) }
     }
 
     /// Returns the first of `segments` that is newer than the metadata, so that no entry of the Raft log has created

@@ -13,7 +13,6 @@ use openraft::raft::{
 use openraft::{BasicNode, OptionalSend};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
-use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 use walrus_peer::Peers;
 use walrus_peer::control::{CallError, Control};
@@ -143,7 +142,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             Reply::Heartbeat if last == previous => Some(Ok(last)),
             _ => None,
         };
-        let request = match Heartbeat::of(&request).filter(|_| view.level.applied() >= Level::SHORT_HEARTBEATS) {
+        let request = match Heartbeat::of(&request) {
             Some(heartbeat) => Request::Heartbeat(self.target, heartbeat),
             None => Request::Append { target: self.target, request },
         };

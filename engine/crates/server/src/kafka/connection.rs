@@ -161,7 +161,7 @@ impl Connection {
     }
 
     pub(super) fn old_routes(&self) -> OldRoutes {
-        OldRoutes::of(&self.channel.broker.log, self.abilities)
+        OldRoutes::of(self.abilities)
     }
 
     /// Queues a response without records.

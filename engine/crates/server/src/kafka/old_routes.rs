@@ -11,7 +11,6 @@
 //! There is no time limit, because some clients never refresh their metadata unless a request fails. A node that no
 //! `Metadata` has ever named rejects the client, as in Kafka. See `docs/decisions/057-old-routes.md`.
 
-use walrus_common::level::Level;
 use walrus_partitions::Log;
 use walrus_partitions::partition::Partition;
 
@@ -20,7 +19,7 @@ use super::clients::Abilities;
 /// Which nodes serve one request without leading its partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OldRoutes {
-    /// None. The client copes with a rejection, or some nodes may be too old to answer for this one.
+    /// None. The client copes with a rejection.
     Rejected,
     FormerLeaders,
     /// Also the nodes that are or were replicas, because the consumer may have been referred to them.
@@ -33,12 +32,8 @@ pub enum OldRoutes {
 
 impl OldRoutes {
     /// Returns the rule for a client's writes and offset lookups.
-    pub fn of(log: &Log, client: Abilities) -> Self {
-        if client.hints || log.context().metadata.level() < Level::OLD_ROUTES {
-            OldRoutes::Rejected
-        } else {
-            OldRoutes::FormerLeaders
-        }
+    pub fn of(client: Abilities) -> Self {
+        if client.hints { OldRoutes::Rejected } else { OldRoutes::FormerLeaders }
     }
 
     /// Returns true if this node serves the partition while another node leads it.

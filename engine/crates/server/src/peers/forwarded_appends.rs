@@ -8,14 +8,13 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use walrus_broker::forward::REPLY_TIMEOUT;
-use walrus_broker::forward::batches::{BatchOutcome, ForwardedBatch, ForwardedProduce, take_produce};
+use walrus_broker::forward::batches::take_produce;
 use walrus_broker::forward::generations::Sender;
 use walrus_broker::forward::messages::{
     BrokerRequest, ForwardedGroup, PRODUCE, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written,
     take_group,
 };
 use walrus_broker::{Broker, Origin, RequestOptions};
-use walrus_common::level::Level;
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
@@ -91,7 +90,7 @@ async fn show_progress<T>(broker: &Broker, stream: &mut Stream, write: impl Futu
         if let Ok(outcome) = tokio::time::timeout(WORKING_INTERVAL, &mut write).await {
             return Ok(outcome);
         }
-        if broker.context.metadata.level() >= Level::WORKING_FRAMES && broker.context.lease.is_valid() {
+        if broker.context.lease.is_valid() {
             stream.send(&WORKING_FRAME).await?;
         }
     }
@@ -139,11 +138,7 @@ async fn store(broker: &Arc<Broker>, sender: &Sender, mut body: &[u8], reply: &m
     let mut groups = Vec::new();
     while !body.is_empty() {
         let group = take_group(&mut body)?;
-        groups.push(if group.is_batch {
-            store_batch_of_level_6(broker, (sender, generation), &group).await?
-        } else {
-            append(broker, sender, generation, &group).await
-        });
+        groups.push(append(broker, sender, generation, &group).await);
     }
     // Start writing all groups before waiting for the first one.
     groups.iter().flat_map(|group| &group.accepted).for_each(|(_, accepted)| accepted.segment.start_writing());
@@ -159,29 +154,6 @@ async fn store_batches(broker: &Broker, sender: &Sender, mut body: &[u8], reply:
     let (produce, batches) = take_produce(body)?;
     let outcomes = store_forwarded(broker, (sender, generation), &produce, &batches).await?;
     serde_json::to_writer(reply, &outcomes).ok()
-}
-
-/// Stores a group that is one batch with `acks=0`. Its sender looks only at the remainder. Returns `None` if the batch
-/// is malformed.
-async fn store_batch_of_level_6(
-    broker: &Broker,
-    sender: (&Sender, u64),
-    group: &ForwardedGroup<'_>,
-) -> Option<Appended> {
-    let [bytes] = group.records[..] else { return None };
-    let batch =
-        ForwardedBatch { partition: group.partition.to_owned(), at: group.at, is_behind: false, bytes: bytes.len() };
-    let produce =
-        ForwardedProduce { version: 0, acks_all: false, transactional_id: None, user: None, batches: vec![batch] };
-
-    let rest = match store_forwarded(broker, sender, &produce, &[bytes]).await?.pop()? {
-        BatchOutcome::Stored { .. } => Remainder::Nothing,
-        BatchOutcome::NotLeader => Remainder::NotLeader,
-        BatchOutcome::Rejected { code, .. } => {
-            Remainder::Rejected(BrokerError::new(ErrorKind::BadRequest, format!("Kafka error code {code}")))
-        }
-    };
-    Some(Appended { accepted: Vec::new(), rest })
 }
 
 /// Appends as many records of a group as this node can accept. It never waits for a leader change.

@@ -84,7 +84,7 @@ impl StoppedStore {
     /// it fail is that of `store.json`, with `is_exclusive`.
     pub fn open(dir: &Path, is_exclusive: bool) -> Result<Self, StoreError> {
         match check_identity(dir) {
-            Err(error @ (StoreError::OlderFormat { .. } | StoreError::NewerFormat { .. })) => return Err(error),
+            Err(error @ StoreError::UnknownFormat { .. }) => return Err(error),
             // The directory may be that of another release, and an exclusive lock may create a file.
             Err(error) if is_exclusive => return Err(error),
             _ => {}

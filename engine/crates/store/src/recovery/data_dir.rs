@@ -6,7 +6,6 @@
 //! `store.json` is written before every other file that counts as [used](is_used), so a crash during the first startup
 //! leaves a directory that is either unused or identified.
 
-use std::cmp::Ordering;
 use std::fmt::Write as _;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Seek, Write};
@@ -349,10 +348,8 @@ fn decode(path: PathBuf, bytes: &[u8]) -> Result<Record, StoreError> {
     let failed = |error: serde_json::Error| StoreError::io(format!("reading {}", path.display()), error.into());
 
     let Version { format_version: found } = serde_json::from_slice(bytes).map_err(failed)?;
-    match found.cmp(&STORE_VERSION) {
-        Ordering::Less => return Err(StoreError::OlderFormat { path, found }),
-        Ordering::Greater => return Err(StoreError::NewerFormat { path, found }),
-        Ordering::Equal => {}
+    if found != STORE_VERSION {
+        return Err(StoreError::UnknownFormat { path, found });
     }
 
     let record: Record = serde_json::from_slice(bytes).map_err(failed)?;

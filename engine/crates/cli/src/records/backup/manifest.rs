@@ -101,7 +101,12 @@ impl Manifest {
             return Err(corrupt(&path, "has a checksum mismatch"));
         }
 
-        let manifest = Manifest::deserialize(&document["backup"]).map_err(invalid)?;
+        let mut manifest = Manifest::deserialize(&document["backup"]).map_err(invalid)?;
+        for topic in &mut manifest.topics {
+            // This version of the format has both names for the setting, and `REGISTER` only one.
+            topic.register = topic.register.replace(" tier=", " durability=");
+        }
+
         // A name becomes part of a path, and a partition number becomes an index.
         let is_valid = |topic: &Topic| {
             let mut partitions = topic.groups.values().flat_map(Offsets::keys);

@@ -108,8 +108,7 @@ pub struct ImpairedPartitions {
     pub under_replicated: Affected,
     /// Those with a gap that no operator has accepted.
     pub lost: Affected,
-    /// Those with a reassignment in progress. 0.6.0 does not report them.
-    #[serde(default)]
+    /// Those with a reassignment in progress.
     pub reassigning: Affected,
 }
 

@@ -11,23 +11,20 @@ macro_rules! job_kinds {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         pub enum JobKind {
             $(#[doc = concat!("Its work is to ", $action, ".")] #[serde(rename = $name)] $kind,)*
-            /// A job of 0.6.0, which is now part of [`JobKind::Balance`]. A node of that release may report it.
-            #[serde(rename = "rotation")]
-            Rotation,
         }
 
         impl JobKind {
-            /// All jobs that this release runs, in the order of their discriminants.
+            /// All jobs, in the order of their discriminants.
             pub const ALL: &[JobKind] = &[$(JobKind::$kind),*];
 
             /// Returns the name that the JSON, the log and the metrics have.
             pub fn name(self) -> &'static str {
-                match self { $(JobKind::$kind => $name,)* JobKind::Rotation => "rotation" }
+                match self { $(JobKind::$kind => $name,)* }
             }
 
             /// Returns what the job does, as words that follow "node N cannot".
             pub fn action(self) -> &'static str {
-                match self { $(JobKind::$kind => $action,)* JobKind::Rotation => "move hot partitions" }
+                match self { $(JobKind::$kind => $action,)* }
             }
         }
     };

@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 
 use walrus_common::collections::{CollectOrdered, SmallMap, SortCold};
 use walrus_common::disk_space::DiskSpace;
-use walrus_common::level::Level;
 use walrus_common::types::{DiskUsage, NodeId, Rotation, SegmentUid};
 
 use crate::placement::{Rank, Records, Rules, replaced};
@@ -55,8 +54,6 @@ pub struct Layout {
     segments: Vec<Sealed>,
     /// Has a rule for the number of holders of each segment.
     rules: Rules,
-    /// The cluster has [`Level::COPYSETS`].
-    keeps_to_list: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -128,7 +125,7 @@ impl Layout {
                 }
             }
         }
-        Layout { disks, segments, rules, keeps_to_list: state.level >= Level::COPYSETS }
+        Layout { disks, segments, rules }
     }
 
     /// Returns the moves that improve the replica sets and even out the disks.
@@ -165,11 +162,8 @@ impl Layout {
 
     fn swaps(&self, holders: &[NodeId]) -> Vec<Swap> {
         let rule = self.rules.known(holders.len());
-        let rank = |set: &[NodeId]| {
-            // The room depends on the size of the segment and on the earlier moves, so `best_swap` checks it.
-            let rank = rule.rank(set, Records { bytes: 0, holders: set });
-            Rank { unlisted: if self.keeps_to_list { rank.unlisted } else { 0 }, ..rank }
-        };
+        // The room depends on the size of the segment and on the earlier moves, so `best_swap` checks it.
+        let rank = |set: &[NodeId]| rule.rank(set, Records { bytes: 0, holders: set });
         let before = rank(holders);
 
         let others = self.disks.keys().copied().filter(|node_id| !holders.contains(node_id));

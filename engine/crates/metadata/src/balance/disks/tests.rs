@@ -11,7 +11,6 @@ const GIB: u64 = 1 << 30;
 /// Returns a cluster with a topic that has one sealed segment of this size on each of `sets`.
 fn cluster(racks: &[&str], sets: &[&[u64]], bytes: u64) -> State {
     let mut state = cluster_in_racks(racks);
-    state.level = Level::COPYSETS;
     state.apply(&create_topic("t", 1));
     seal_on(&mut state, "t", sets, bytes);
     state
@@ -109,13 +108,10 @@ fn three_new_nodes_among_twelve_fill_up_without_leaving_the_list() {
 }
 
 #[test]
-fn a_segment_returns_to_the_list_once_all_nodes_run_a_release_that_keeps_it_there() {
-    let mut state = cluster(&[""; 30], &[&[1, 10, 20]], 10);
+fn a_segment_returns_to_the_list() {
+    let state = cluster(&[""; 30], &[&[1, 10, 20]], 10);
     let (layout, moves) = settle(&state);
     assert_eq!((ranks(&layout)[0].unlisted, moves), (0, 2));
-
-    state.level = Level::FIRST;
-    assert_eq!(settle(&state).1, 0);
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub struct NodeInfo {
     /// The `host:port` of each named listener. Empty if the node has only [`DEFAULT_LISTENER`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listeners: BTreeMap<String, String>,
-    /// The feature levels that its release supports.
+    /// The feature levels at which its release can start. See [`Levels::registered`].
     pub levels: Levels,
 }
 

@@ -15,11 +15,9 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 use walrus_broker::forward::ForwardError;
 use walrus_broker::forward::batches::{BatchOutcome, ForwardedBatch, ForwardedProduce};
-use walrus_broker::forward::messages::{Remainder, WriteOutcome, put_batch_group};
 use walrus_broker::{Broker, RETRY_INTERVAL};
 use walrus_common::collections::SmallMap;
 use walrus_common::injected_bugs::{self, Bug};
-use walrus_common::level::Level;
 use walrus_common::platform::net::has_peer_closed;
 use walrus_common::records::kafka::{Header, ProducerSequence};
 use walrus_common::types::NodeId;
@@ -214,41 +212,11 @@ async fn send(
     batches: &[&[u8]],
     timeout: Duration,
 ) -> Vec<BatchOutcome> {
-    let sent = if broker.context.metadata.level() < Level::OLD_ROUTES {
-        send_at_level_6(broker, leader, produce, batches).await
-    } else {
-        broker.forwards.produce(&broker.log, leader, produce, batches, timeout).await
-    };
-
-    let failure = match sent {
+    let failure = match broker.forwards.produce(&broker.log, leader, produce, batches, timeout).await {
         Ok(outcomes) => return outcomes,
         Err(ForwardError::NotSent) => BatchOutcome::NotLeader,
         Err(ForwardError::Unknown) if injected_bugs::is_on(Bug::UnknownOutcomeResent) => BatchOutcome::NotLeader,
         Err(ForwardError::Unknown) => BatchOutcome::Rejected { code: Code::RequestTimedOut as i16, message: None },
     };
     vec![failure; batches.len()]
-}
-
-/// Sends batches with `acks=0` and without a producer id as groups of a write, which is all that 0.6.0 understands.
-async fn send_at_level_6(
-    broker: &Broker,
-    leader: NodeId,
-    produce: &ForwardedProduce,
-    batches: &[&[u8]],
-) -> Result<Vec<BatchOutcome>, ForwardError> {
-    let mut groups = Vec::new();
-    for (batch, bytes) in produce.batches.iter().zip(batches) {
-        put_batch_group(&mut groups, &batch.partition, batch.at, bytes);
-    }
-
-    let written = broker.forwards.write(leader, &groups).await?;
-    if written.len() != batches.len() {
-        return Err(ForwardError::Unknown);
-    }
-    let outcome = |WriteOutcome { first_offset, rest, .. }| match rest {
-        Remainder::Nothing => BatchOutcome::Stored { base_offset: first_offset, append_time_ms: -1 },
-        Remainder::NotLeader => BatchOutcome::NotLeader,
-        Remainder::Rejected(error) => BatchOutcome::Rejected { code: Code::from(error.kind) as i16, message: None },
-    };
-    Ok(written.into_iter().map(outcome).collect())
 }

@@ -10,9 +10,8 @@ use crate::rpc::{Reply, Request};
 
 #[test]
 fn commands() {
-    // The fixture has every rotation. But serde also lists the alias `balance`, which is never written.
-    // Neither is the cause `unknown` of a recovery, which is the default.
-    golden::check_except::<Command>(golden::fixture!("commands.json"), &["load", "unknown"]);
+    // The cause `unknown` of a recovery is the default, and so is never written.
+    golden::check_except::<Command>(golden::fixture!("commands.json"), &["unknown"]);
 }
 
 #[test]
