@@ -27,6 +27,8 @@ from mutant_tree import MAX_MUTANTS, Mutant, build, output, parse
 # Code that only tests or the simulation compile. No quick test could notice a change to it.
 EXCLUDED = ["**/tests/**", "**/tests.rs", "**/golden/**", "**/sim/**", "**/sim.rs", "**/testkit/**", "**/probe.rs",
             "**/injected_bugs.rs", "**/fixtures.rs"]
+# Outside the simulation, no injected bug is on.
+EQUIVALENT = r"match guard injected_bugs::is_on\(\S+\) with false"
 # Mutants take turns. Otherwise a few survivors in functions that every test calls would use up the time.
 TESTS_PER_TURN = 8
 BASELINE_TIMEOUT_SECONDS = 120
@@ -145,7 +147,8 @@ def report(outcomes: dict[str, str]) -> int:
 def sample(diff: Path, options: argparse.Namespace) -> list[Mutant]:
     """Samples by digest, so that a run with more tests gets the same mutants and can reuse the build."""
     entries = json.loads(output("cargo", "mutants", "--list", "--json", "--workspace", "--in-diff", diff,
-                                *(f"--exclude={pattern}" for pattern in EXCLUDED), *options.more) or "[]")
+                                *(f"--exclude={pattern}" for pattern in EXCLUDED), f"--exclude-re={EQUIVALENT}",
+                                *options.more) or "[]")
     mutants = sorted(filter(None, map(parse, entries)), key=lambda mutant: mutant.digest)
     print(f"Found {len(entries)} mutants, of which {len(mutants)} can be activated at run time.", flush=True)
     return mutants[:min(options.sample, MAX_MUTANTS)]

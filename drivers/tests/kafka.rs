@@ -5,10 +5,11 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use walrus_drivers::kafka::{Kafka, KafkaJava};
 use walrus_drivers::{Ack, Consumer, Durability, Server, Session, Setup, System};
+use walrus_wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -35,20 +36,19 @@ fn produce(session: &dyn Session, producer: u32, topic: usize, count: u64) {
     let mut client = session.producer(producer).unwrap();
     let mut acks = Vec::new();
     let mut acked = 0;
-    let deadline = Instant::now() + TIMEOUT;
     for sequence_number in 0..count {
         client.send(topic, sequence_number, &record(sequence_number)).unwrap();
     }
     client.flush().unwrap();
-    while acked < count {
-        assert!(Instant::now() < deadline, "only {acked} of {count} acknowledged");
+    eventually("all records are acknowledged", || {
         client.poll(Duration::from_millis(100), &mut acks).unwrap();
         for Ack { first_sequence, count, ok } in acks.drain(..) {
             assert!(ok);
             assert_eq!(first_sequence, acked, "one partition acknowledges in order");
             acked += count;
         }
-    }
+        acked >= count
+    });
 }
 
 fn record(sequence_number: u64) -> Vec<u8> {
@@ -58,11 +58,10 @@ fn record(sequence_number: u64) -> Vec<u8> {
 /// Reads until `count` records came, and then once more.
 fn read(consumer: &mut dyn Consumer, count: usize) -> Vec<Vec<u8>> {
     let mut records = Vec::new();
-    let deadline = Instant::now() + TIMEOUT;
-    while records.len() < count {
-        assert!(Instant::now() < deadline, "only {} of {count} read", records.len());
+    eventually("all records are read", || {
         consumer.fetch(Duration::from_millis(200), &mut |bytes| records.push(bytes.to_vec())).unwrap();
-    }
+        records.len() >= count
+    });
     consumer.fetch(Duration::from_millis(200), &mut |bytes| records.push(bytes.to_vec())).unwrap();
     records
 }
@@ -88,13 +87,7 @@ fn a_cluster_of_three_survives_the_loss_of_a_leader() {
     drop(session);
     let session = Kafka.open(&setup).unwrap();
     // The other brokers notice after the session timeout, nine seconds by default.
-    let deadline = Instant::now() + TIMEOUT;
-    let mut consumer = loop {
-        match session.consumer(0, false) {
-            Ok(consumer) => break consumer,
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
-        }
-    };
+    let mut consumer = eventually("the topic has a leader", || session.consumer(0, false).ok());
     assert_eq!(read(consumer.as_mut(), 1_000).len(), 1_000);
     drop(consumer);
     produce(session.as_ref(), 1, 1, 10);
@@ -280,7 +273,7 @@ fn a_broker_dies_with_its_parent() {
         .spawn()
         .unwrap();
     let mut pid = None;
-    wait_until(|| {
+    eventually("the child has started a broker", || {
         pid = std::fs::read_to_string(dir.path().join("pid")).ok();
         pid.is_some()
     });
@@ -288,13 +281,5 @@ fn a_broker_dies_with_its_parent() {
     parent.wait().unwrap();
     // The process is gone or is a zombie. In both cases it has no command line.
     let command_line = format!("/proc/{}/cmdline", pid.unwrap());
-    wait_until(|| std::fs::read(&command_line).unwrap_or_default().is_empty());
-}
-
-fn wait_until(mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "waited {TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    eventually("the broker has ended", || std::fs::read(&command_line).unwrap_or_default().is_empty());
 }

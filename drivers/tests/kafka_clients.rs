@@ -8,7 +8,7 @@ mod common;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::message::Message;
@@ -18,6 +18,7 @@ use walrus_client::Client;
 use walrus_drivers::kafka::{WalrusKafka, default_libs_dir};
 use walrus_drivers::walrus::Walrus;
 use walrus_drivers::{Codec, Server, System};
+use walrus_wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 const RECORDS: u32 = 1_000;
@@ -74,11 +75,10 @@ fn a_member_commits_after_a_poll_if_the_setup_asks_for_that() {
     let committed = || observer.committed_offsets(asked.clone(), TIMEOUT).unwrap().elements()[0].offset();
 
     let mut member = session.join("g").unwrap();
-    let deadline = Instant::now() + TIMEOUT;
-    while committed() == Offset::Invalid {
-        assert!(Instant::now() < deadline, "nothing was committed");
+    eventually("the member commits", || {
         member.fetch(Duration::from_millis(100), &mut |_, _| {}).unwrap();
-    }
+        committed() != Offset::Invalid
+    });
     drop((member, observer));
     server.stop().unwrap();
 }
@@ -87,10 +87,8 @@ fn a_member_commits_after_a_poll_if_the_setup_asks_for_that() {
 fn read(config: &ClientConfig, seen: &mut BTreeSet<u32>, enough: u32) {
     let consumer: BaseConsumer = config.create().unwrap();
     consumer.subscribe(&["c"]).unwrap();
-    let deadline = Instant::now() + TIMEOUT;
     while seen.len() < enough as usize {
-        assert!(Instant::now() < deadline, "only {} of {enough} were read", seen.len());
-        let Some(message) = consumer.poll(Duration::from_secs(1)) else { continue };
+        let message = eventually("a record arrives", || consumer.poll(Duration::from_secs(1)));
         let value = u32::from_le_bytes(message.unwrap().payload().unwrap().try_into().unwrap());
         assert!(seen.insert(value), "{value} came twice");
     }

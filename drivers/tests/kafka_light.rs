@@ -5,13 +5,14 @@
 mod common;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use walrus_client::Client;
 use walrus_client::protocol::TopicSettings;
 use walrus_drivers::kafka::WalrusKafka;
 use walrus_drivers::walrus::Walrus;
 use walrus_drivers::{Server, Setup, System};
+use walrus_wait::eventually;
 
 /// Starts Walrus with `flags`, and returns a setup whose batches hold only a few records.
 fn start(dir: &Path, nodes: u32, flags: &str) -> (Setup, Box<dyn Server>) {
@@ -58,9 +59,6 @@ fn a_consumer_that_retention_overtakes_continues_at_the_start_of_the_log() {
         assert!(count.unwrap() > 0);
         found
     };
-    let deadline = Instant::now() + Duration::from_mins(1);
-    while is_at_first_record(&mut *session.consumer(0, false).unwrap()) {
-        assert!(Instant::now() < deadline, "retention deleted nothing");
-    }
+    eventually("retention deletes a segment", || !is_at_first_record(&mut *session.consumer(0, false).unwrap()));
     assert!(!is_at_first_record(&mut *overtaken));
 }

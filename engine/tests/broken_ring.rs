@@ -5,7 +5,6 @@ use std::fs::File;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::mpsc::channel;
 use std::thread;
-use std::time::Duration;
 
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_store::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig, StoreError};
@@ -56,7 +55,7 @@ fn append(segment: &Segment) -> Result<(), StoreError> {
     let (done, ended) = channel();
     let segment = segment.clone();
     thread::spawn(move || done.send(segment.wait_local_end_blocking(appended.first_index + 1)));
-    ended.recv_timeout(Duration::from_secs(20)).expect("the write completes or fails")
+    ended.recv_timeout(walrus_testkit::WAIT_TIMEOUT).expect("the write completes or fails")
 }
 
 /// Returns true if a thread with this name is sleeping.

@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
-use std::time::{Duration, Instant};
+
+use walrus_wait::eventually;
 
 /// The tests share one disk. A test that relies on the device's counters takes this lock for writing, because it would
 /// otherwise count the fsyncs of the others.
@@ -137,12 +138,8 @@ fn sigkill_to_the_harness_also_kills_its_children() {
     let before = children(child.id());
     child.kill().unwrap();
     child.wait().unwrap();
-    let deadline = Instant::now() + Duration::from_secs(10);
     let alive = |pid: &u32| !matches!(state(*pid), None | Some('Z'));
-    while before.iter().any(alive) {
-        assert!(Instant::now() < deadline, "{before:?}");
-        std::thread::yield_now();
-    }
+    eventually("its children have ended", || !before.iter().any(alive));
 }
 
 /// Returns the path of the broker, which `make test-benchmark` builds next to the harness.
@@ -355,12 +352,10 @@ fn an_unknown_workload_error_lists_the_known_ones() {
 }
 
 fn wait_for(child: &mut Child, mut is_there: impl FnMut(u32) -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(1);
-    while !is_there(child.id()) {
+    eventually("the harness has come that far", || {
         assert!(child.try_wait().unwrap().is_none(), "the harness exited early");
-        assert!(Instant::now() < deadline, "timed out waiting for the harness");
-        std::thread::yield_now();
-    }
+        is_there(child.id())
+    });
 }
 
 fn state(pid: u32) -> Option<char> {

@@ -7,7 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+
+use walrus_wait::{WAIT_TIMEOUT, poll_for};
 
 const LOAD: &str = r#"
     record_bytes = "16 kB"
@@ -69,12 +70,8 @@ fn image(device: &Path) -> Option<String> {
     fs::read_to_string(device.join("loop/backing_file")).ok()
 }
 
-fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(2);
-    while !is_done() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+fn wait_until(what: &str, is_done: impl FnMut() -> bool) {
+    assert!(poll_for(2 * WAIT_TIMEOUT, is_done).is_some(), "timed out waiting until {what}");
 }
 
 #[test]

@@ -5,9 +5,9 @@
 use std::collections::HashMap;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use walrus_client::Client;
+use walrus_wait::{WAIT_TIMEOUT, poll_for};
 
 /// Three nodes that form a cluster, and a single node.
 const BIG: &str = "10.0.0.2:9091,10.0.0.2:9092,10.0.0.2:9093";
@@ -54,12 +54,8 @@ fn start_brokers(dir: &Path) -> Processes {
     brokers
 }
 
-fn wait_for(mut is_done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_mins(2);
-    while !is_done() {
-        assert!(Instant::now() < deadline, "timed out");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+fn wait_for(is_done: impl FnMut() -> bool) {
+    poll_for(2 * WAIT_TIMEOUT, is_done).expect("it happens before the timeout");
 }
 
 #[test]

@@ -8,7 +8,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+
+use walrus_wait::{WAIT_TIMEOUT, poll_for};
 
 const CLUSTER: &str = r#"
     nodes = 3
@@ -32,8 +33,6 @@ const CLIENTS: &str = "
 const DIVISIBLE: &str = "partitions = 6\nproducers = 3\nrecord_bytes = '10 kB'\nrows = ['walrus-kafka/tuned']\n";
 /// Has no meaning for the harness, but looks like a directory of its own.
 const FOREIGN: &str = "walrus-bench-host-0123456789abcdef";
-/// The lease of 15 s, and time for a busy machine.
-const CLEAN_TIMEOUT: Duration = Duration::from_mins(1);
 
 type Row = HashMap<String, String>;
 
@@ -121,12 +120,9 @@ impl Hosts {
         self.read("log")
     }
 
-    fn wait_for(&self, mut is_done: impl FnMut() -> bool) {
-        let deadline = Instant::now() + Duration::from_mins(5);
-        while !is_done() {
-            assert!(Instant::now() < deadline, "timed out with {:#?}\n{}", self.leftovers(), self.read("log"));
-            std::thread::sleep(Duration::from_millis(100));
-        }
+    fn wait_for(&self, is_done: impl FnMut() -> bool) {
+        let done = poll_for(5 * WAIT_TIMEOUT, is_done);
+        assert!(done.is_some(), "timed out with {:#?}\n{}", self.leftovers(), self.read("log"));
     }
 
     /// Returns the `stat` line and the command line of each process of the run, on the hosts and on this machine.
@@ -163,9 +159,8 @@ impl Hosts {
 
     /// Waits until nothing of the run is left, and checks that all else is.
     fn assert_clean(&self) {
-        let started = Instant::now();
-        self.wait_for(|| self.leftovers().is_empty() || started.elapsed() > CLEAN_TIMEOUT);
-        assert_eq!(self.leftovers(), [""; 0]);
+        let clean = poll_for(WAIT_TIMEOUT, || self.leftovers().is_empty());
+        assert!(clean.is_some(), "{:#?}", self.leftovers());
         assert!((1..=3).all(|host| self.path(&format!("host{host}/{FOREIGN}")).exists()));
     }
 

@@ -4,9 +4,10 @@
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use walrus_drivers::{Ack, Producer, Server, Session, Setup, System};
+use walrus_wait::eventually;
 
 pub const TOPICS: usize = 3;
 pub const PRODUCERS: u32 = 2;
@@ -70,10 +71,7 @@ pub fn produce(producer: &mut dyn Producer, id: u32, setup: &Setup) {
         {}
     }
     producer.flush().unwrap();
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while take(producer, Duration::from_millis(100)) > 0 {
-        assert!(Instant::now() < deadline, "acknowledgements are missing");
-    }
+    eventually("all records are acknowledged", || take(producer, Duration::from_millis(100)) == 0);
 }
 
 /// Runs all producers at once.
@@ -94,15 +92,15 @@ pub fn read_back(session: &dyn Session, setup: &Setup) {
         let in_topic = |sequence_number: &u64| *sequence_number as usize % setup.topics.len() == topic;
         let mut expected: Vec<_> =
             (0..setup.producers).map(|_| (0..RECORDS_PER_PRODUCER).filter(in_topic).peekable()).collect();
-        // librdkafka's first fetch returns at once, without records.
-        let deadline = Instant::now() + Duration::from_secs(30);
         while expected.iter_mut().any(|sequences| sequences.peek().is_some()) {
-            let count = consumer.fetch(Duration::from_secs(5), &mut |bytes| {
+            let mut check = |bytes: &[u8]| {
                 let producer = u32::from_le_bytes(bytes[..4].try_into().unwrap());
                 let sequence_number = expected[producer as usize].next().expect("one record too many");
                 assert!(bytes == record(producer, sequence_number), "producer {producer} sequence {sequence_number}");
-            });
-            assert!(count.unwrap() > 0 || Instant::now() < deadline, "records are missing from topic {topic}");
+            };
+            // librdkafka's first fetch returns at once, without records.
+            let what = format!("further records of topic {topic} arrive");
+            eventually(&what, || consumer.fetch(Duration::from_secs(5), &mut check).unwrap() > 0);
         }
         let more = consumer.fetch(Duration::ZERO, &mut |_| ()).unwrap();
         assert_eq!(more, 0, "unexpected records in topic {topic}");

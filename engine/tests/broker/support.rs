@@ -14,8 +14,9 @@ use walrus_engine::node::{Node, NodeError};
 use walrus_store::StoreError;
 use walrus_testkit::eventually;
 use walrus_testkit::text::RawClient;
+use walrus_testkit::timing::{ELECTION_MS, LEASE_MS, NEVER_MS};
 
-/// Returns a test configuration with free ports and a small write buffer.
+/// Returns a test configuration with free ports, a small write buffer and the [timeouts of tests](walrus_testkit::timing).
 pub fn config(dir: &Path) -> Config {
     Config {
         data_dir: dir.to_owned(),
@@ -23,8 +24,19 @@ pub fn config(dir: &Path) -> Config {
         raft_port: 0,
         budgets: Budgets { write_buffer_bytes: 24 << 20, ..Budgets::default() },
         monitor_check_ms: 50,
+        lease_timeout_ms: LEASE_MS,
+        election_timeout_ms: ELECTION_MS,
+        balance_delay_ms: NEVER_MS.into(),
+        max_fetch_wait_ms: NEVER_MS.into(),
         ..Config::default()
     }
+}
+
+/// Gives a node the timeouts of production, for a test in which one must count as failed.
+pub fn allow_failover(config: &mut Config) {
+    let production = Config::default();
+    config.lease_timeout_ms = production.lease_timeout_ms;
+    config.election_timeout_ms = production.election_timeout_ms;
 }
 
 /// A broker that runs in this process, with a temporary data directory.

@@ -17,6 +17,7 @@ use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{frame, name};
 use walrus_testkit::process::Broker;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::cli::{Run, cli_on_terminal, cli_with_input, command};
 
@@ -298,7 +299,7 @@ fn the_completion_script_knows_the_subcommands() {
 #[ignore = "slow"]
 #[cfg(target_os = "linux")]
 fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
-    let mut cluster = Cluster::start_with(4, &["--balance-delay-ms", "1000"]);
+    let mut cluster = Cluster::start_with(4, &[FAILOVER, "--balance-delay-ms", "1000"]);
     let addresses: Vec<String> = cluster.addresses().into_iter().map(|(_, address)| address).collect();
     let cli = Cli(addresses.join(","));
     let wait_for = |code, text: &str| {
@@ -336,7 +337,7 @@ fn the_cluster_commands_follow_a_failure_a_removal_and_a_lost_majority() {
 #[ignore = "slow"]
 #[cfg(target_os = "linux")]
 fn existing_records_survive_their_first_node_after_the_replication_factor_is_raised() {
-    let mut cluster = Cluster::start_open(3, &["--balance-delay-ms", "3600000"]);
+    let mut cluster = Cluster::start_open(3, &[FAILOVER]);
     cluster.register("t", &["partitions=3", "replicas=1", "rotate=load", "segment_entries=2"]);
     let first = cluster.leader(1, "t");
     let other = cluster.other_than(&[first]);

@@ -16,6 +16,7 @@ use walrus_context::Context;
 use walrus_engine::node::Node;
 use walrus_partitions::Log;
 pub use walrus_testkit::eventually;
+use walrus_testkit::timing::{ELECTION_MS, LEASE_MS, NEVER_MS};
 
 /// Records per segment.
 pub const RECORDS: u64 = 10;
@@ -29,17 +30,17 @@ pub struct Running {
 impl Running {
     /// Starts a node on free ports.
     pub fn start(node_id: u64, dir: &Path, join: &[&Running]) -> Self {
-        Running::start_on(Platform::default(), node_id, dir, join)
+        Running::join(config_in(dir), Platform::default(), node_id, join)
     }
 
     /// Starts a single node whose requests wait for longer than any test.
     pub fn start_without_request_timeout(dir: &Path) -> Self {
-        Running::launch(Config { request_timeout_ms: 3_600_000, ..config_in(dir) }, Platform::default(), None)
+        Running::launch(Config { request_timeout_ms: NEVER_MS.into(), ..config_in(dir) }, Platform::default(), None)
     }
 
-    fn start_on(platform: Platform, node_id: u64, dir: &Path, join: &[&Running]) -> Self {
+    fn join(config: Config, platform: Platform, node_id: u64, join: &[&Running]) -> Self {
         let join = join.iter().map(|running| running.node.peer_address().to_owned()).collect();
-        Running::launch(Config { node_id: NodeId(node_id), join, ..config_in(dir) }, platform, None)
+        Running::launch(Config { node_id: NodeId(node_id), join, ..config }, platform, None)
     }
 
     /// Starts a single node that offloads to `bucket`, and sweeps it, many times per second.
@@ -56,15 +57,20 @@ impl Running {
 
     /// Starts nodes 1, 2, ..., one per directory, and waits until all have their roles in Raft.
     pub fn start_cluster(dirs: &[&Path]) -> Vec<Self> {
-        Running::start_cluster_on(&vec![Platform::default(); dirs.len()], dirs)
+        Running::start_cluster_as(config_in, &vec![Platform::default(); dirs.len()], dirs)
     }
 
-    /// Like [`Running::start_cluster`], with one platform per node.
-    pub fn start_cluster_on(platforms: &[Platform], dirs: &[&Path]) -> Vec<Self> {
+    /// Like [`Running::start_cluster`], for a test in which a node must count as failed.
+    pub fn start_failover_cluster(dirs: &[&Path]) -> Vec<Self> {
+        Running::start_cluster_as(failover_config_in, &vec![Platform::default(); dirs.len()], dirs)
+    }
+
+    /// Like [`Running::start_cluster`], with the configuration for a directory, and one platform per node.
+    pub fn start_cluster_as(config: impl Fn(&Path) -> Config, platforms: &[Platform], dirs: &[&Path]) -> Vec<Self> {
         let mut nodes: Vec<Running> = Vec::new();
         for (node_id, (platform, dir)) in (1..).zip(platforms.iter().zip(dirs)) {
             let first: Vec<&Running> = nodes.first().into_iter().collect();
-            let node = Running::start_on(platform.clone(), node_id, dir, &first);
+            let node = Running::join(config(dir), platform.clone(), node_id, &first);
             nodes.push(node);
         }
         eventually("the voters are complete", || {
@@ -108,6 +114,7 @@ impl Running {
     }
 }
 
+/// Returns a configuration with the [timeouts of tests](walrus_testkit::timing).
 pub fn config_in(dir: &Path) -> Config {
     Config {
         data_dir: dir.to_owned(),
@@ -115,8 +122,18 @@ pub fn config_in(dir: &Path) -> Config {
         raft_port: 0,
         segment_entries: RECORDS,
         default_durability: Durability::Synced,
+        lease_timeout_ms: LEASE_MS,
+        election_timeout_ms: ELECTION_MS,
+        balance_delay_ms: NEVER_MS.into(),
+        max_fetch_wait_ms: NEVER_MS.into(),
         ..Config::default()
     }
+}
+
+/// Like [`config_in`], with the timeouts of production, for a test in which a node must count as failed.
+pub fn failover_config_in(dir: &Path) -> Config {
+    let Config { lease_timeout_ms, election_timeout_ms, .. } = Config::default();
+    Config { lease_timeout_ms, election_timeout_ms, ..config_in(dir) }
 }
 
 impl Drop for Running {

@@ -19,6 +19,7 @@ use walrus_metadata::state::Command;
 use walrus_partitions::partition::{AppendState, Route};
 use walrus_partitions::rollover;
 use walrus_store::disk::faulty::FaultDisk;
+use walrus_testkit::WAIT_TIMEOUT;
 
 use crate::nodes::{Running, config_in, eventually};
 
@@ -124,6 +125,6 @@ fn the_handover_waits_only_for_its_own_rollovers_of_topics_that_still_exist() {
         let mut handover = pin!(rollover::hand_over_all(node.log()));
         assert!(timeout(WATCH, &mut handover).await.is_err(), "the handover must wait");
         node.client().delete("own").expect("is deleted");
-        timeout(Duration::from_secs(5), handover).await.expect("the wait ends");
+        timeout(WAIT_TIMEOUT, handover).await.expect("the wait ends");
     });
 }

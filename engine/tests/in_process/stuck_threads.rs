@@ -10,7 +10,7 @@ use crate::nodes::{Running, eventually};
 #[test]
 fn a_node_whose_request_threads_are_stuck_loses_its_partitions_until_they_run_again() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
-    let nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    let nodes = Running::start_failover_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     nodes[0].client().register("t", TopicSettings::default()).expect("creates the topic");
     eventually("the topic takes writes", || nodes[0].client().put("t", b"before").ok());
     let leads = |node: &&Running| node.log().partitions().get("t").is_some_and(|partition| partition.is_led_here());

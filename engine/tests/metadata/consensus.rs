@@ -1,11 +1,10 @@
 //! Three metadata nodes form a Raft group and stay consistent across stops and restarts.
 
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
 
 use walrus_common::types::{Epoch, NodeId, SegmentUid};
 use walrus_metadata::state::{Closing, Command, Outcome, SegmentAt};
-use walrus_raft::{Metadata, Timeouts};
+use walrus_raft::Metadata;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::{MetadataCluster, create, propose, voters};
@@ -27,19 +26,14 @@ fn a_topic_created_on_any_node_is_the_same_on_all() {
     }
 }
 
-/// With these timeouts a normal election starts after 6 to 8 s. A voter that knows that the leader's process has died
-/// starts one after the 4 s of leader stickiness.
 #[test]
 fn a_voter_skips_the_election_timeout_when_the_leader_process_has_died() {
-    let timeouts = Timeouts { election: Duration::from_secs(8), ..Timeouts::default() };
-    let mut cluster = MetadataCluster::start_with_timeouts(3, timeouts);
+    let mut cluster = MetadataCluster::start(3);
+    cluster.nodes.values().for_each(Metadata::stop_election_timer);
     let lost = cluster.leader();
-    let before = Instant::now();
     cluster.stop_node(lost);
     let other = |node: &Metadata| node.leader().is_some_and(|leader| leader != lost);
     eventually("another node leads", || cluster.nodes.values().any(other));
-    let took = before.elapsed();
-    assert!(took < Duration::from_millis(5900), "the voter waited for its election timeout: {took:?}");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The segments of a failed node are reassigned, but only after its lease has expired.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use walrus_common::causes::RecoveryCause;
 use walrus_common::types::{Epoch, NodeId, SegmentUid};
@@ -34,14 +34,13 @@ fn topic_led_by(cluster: &MetadataCluster, leader: NodeId) -> String {
     panic!("no topic went to node {leader}");
 }
 
-/// Stops a node and waits until another node starts recovering its segment. Returns the elapsed time.
-fn stop_and_wait_for_recovery(cluster: &mut MetadataCluster, lost: NodeId) -> Duration {
+/// Stops a node and waits until another node starts recovering its segment.
+fn stop_and_wait_for_recovery(cluster: &mut MetadataCluster, lost: NodeId) {
     let topic = topic_led_by(cluster, lost);
     let lease = cluster.nodes[&lost].lease();
     assert!(lease.is_valid());
     let watcher = if lost == NodeId(1) { NodeId(2) } else { NodeId(1) };
     cluster.stop_node(lost);
-    let stopped = Instant::now();
     let node = &cluster.nodes[&watcher];
     eventually("the segment is being recovered", || {
         let Phase::Sealing { recoverer, recoverer_incarnation } = last(node, &topic).phase else { return false };
@@ -50,23 +49,20 @@ fn stop_and_wait_for_recovery(cluster: &mut MetadataCluster, lost: NodeId) -> Du
         assert_eq!(recoverer_incarnation, cluster.nodes[&recoverer].incarnation_id());
         true
     });
-    stopped.elapsed()
 }
 
 #[test]
 fn the_segments_of_a_failed_node_are_recovered_after_its_lease_expires() {
     let mut cluster = MetadataCluster::start(3);
     let lost = if cluster.leader() == NodeId(3) { NodeId(2) } else { NodeId(3) };
-    let took = stop_and_wait_for_recovery(&mut cluster, lost);
-    println!("a node failed: its segment was reassigned after {took:?}");
+    stop_and_wait_for_recovery(&mut cluster, lost);
 }
 
 #[test]
 fn the_segments_of_a_failed_raft_leader_are_recovered_after_its_lease_expires() {
     let mut cluster = MetadataCluster::start(3);
     let lost = cluster.leader();
-    let took = stop_and_wait_for_recovery(&mut cluster, lost);
-    println!("the Raft leader failed: its segment was reassigned after {took:?}");
+    stop_and_wait_for_recovery(&mut cluster, lost);
 }
 
 /// Only node 1 has the longer setting, so its successor as Raft leader can know it only from the metadata.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::LazyLock;
-use std::time::Instant;
 
 use tempfile::TempDir;
 use walrus_common::level::Levels;
@@ -12,7 +11,7 @@ use walrus_common::types::{DirectoryStamp, NodeId};
 use walrus_metadata::state::{Command, Outcome, State, fixtures};
 use walrus_peer::PeerListener;
 use walrus_raft::{Metadata, MetadataError, Setup, Timeouts};
-use walrus_testkit::{WAIT_TIMEOUT, eventually};
+use walrus_testkit::eventually;
 
 /// Metadata nodes by id. Stopped nodes keep their directories.
 pub struct MetadataCluster {
@@ -175,14 +174,9 @@ pub fn create(name: &str) -> Command {
 
 /// Proposes `command`, retrying until its outcome is known.
 pub fn propose(node: &Metadata, command: &Command) -> Outcome {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        match node.propose_blocking(command.clone()) {
-            Ok(outcome) => return outcome,
-            Err(MetadataError::NoLeader | MetadataError::TooFewNodes { .. } | MetadataError::Unknown) => {
-                assert!(Instant::now() < deadline, "timed out proposing a command");
-            }
-            Err(error) => panic!("{error}"),
-        }
-    }
+    eventually("the outcome of a proposal is known", || match node.propose_blocking(command.clone()) {
+        Ok(outcome) => Some(outcome),
+        Err(MetadataError::NoLeader | MetadataError::TooFewNodes { .. } | MetadataError::Unknown) => None,
+        Err(error) => panic!("{error}"),
+    })
 }

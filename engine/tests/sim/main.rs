@@ -5,7 +5,7 @@
 //! Each seed runs in its own process, so that no state leaks between runs.
 //!
 //! ```text
-//! sim                         46 seeds, a determinism check, and three injected bugs that are quick to find
+//! sim                         14 seeds, a determinism check, and an injected bug that is quick to find
 //! sim --bugs                  check that every injected bug is found
 //! sim --seeds 1000            run 1000 seeds (--first 7 starts at seed 7)
 //! sim --liveness --seeds 48   run the seeds with a faulty minority, a slow majority or full links, from 1000000 on

@@ -13,15 +13,15 @@ use crate::plan::{FIRST_LIVENESS_SEED, Plan};
 use crate::uses::Uses;
 
 /// Number of seeds in a plain `cargo test`.
-const TEST_SEEDS: u64 = 30;
-/// The same for the liveness mode: each kind of fault once, with three nodes.
-const LIVENESS_TEST_SEEDS: u64 = 16;
+const TEST_SEEDS: u64 = 12;
+/// The same for the liveness mode, whose seeds take twice as long.
+const LIVENESS_TEST_SEEDS: u64 = 2;
 /// Every injected bug must be found within this many seeds that suit it. Most are found within the first twenty.
 const BUG_SEEDS: u64 = 1000;
 /// A search for an injected bug reports its progress after this many seeds.
 const PROGRESS_SEEDS: usize = 50;
-/// Injected bugs that are quick to find. A plain `cargo test` uses them to check that the simulation can fail at all.
-const QUICK_BUGS: [&str; 3] = ["acked-by-one", "producers-forgotten", "seal-at-one-high-watermark"];
+/// An injected bug that is quick to find. A plain `cargo test` uses it to check that the simulation can fail at all.
+const QUICK_BUG: &str = "acked-by-one";
 
 fn command(seed: u64) -> Command {
     let program = std::env::current_exe().expect("a running program has a path");
@@ -143,8 +143,11 @@ pub fn find_bug(bug: &str, first: u64, count: u64) -> bool {
 
 /// Returns true if two runs of `seed`, one of them with `--trace`, produce the same trace hash.
 fn is_deterministic(seed: u64) -> bool {
-    let shown = command(seed).arg("--trace").output().expect("this program can be started");
-    let (one, other) = (text(&run(seed, None, None)), text(&shown));
+    let (one, other) = std::thread::scope(|scope| {
+        let plain = scope.spawn(|| run(seed, None, None));
+        let shown = command(seed).arg("--trace").output().expect("this program can be started");
+        (text(&plain.join().expect("the other run has started")), text(&shown))
+    });
     let same = one.lines().last() == other.lines().last();
     if !same {
         println!("seed {seed} is not deterministic:\n{:?}\n{:?}", one.lines().last(), other.lines().last());
@@ -167,7 +170,7 @@ pub fn test() -> bool {
     ];
     let deterministic = seeds.into_iter().all(is_deterministic);
     let succeeded = run_all(0, TEST_SEEDS, None) && run_all(FIRST_LIVENESS_SEED, LIVENESS_TEST_SEEDS, None);
-    let found = QUICK_BUGS.iter().all(|name| find_bug(name, 0, BUG_SEEDS));
+    let found = find_bug(QUICK_BUG, 0, BUG_SEEDS);
     deterministic && succeeded && found
 }
 

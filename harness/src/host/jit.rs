@@ -39,11 +39,11 @@ mod tests {
         let read = || Counters::read(&[walrus_drivers::Process::local(std::process::id())]).expect("counters");
         assert_eq!(busiest_pct(&read(), &read()), None);
         let compile = move || {
-            let before = read();
-            let deadline = std::time::Instant::now() + Duration::from_mins(1);
-            while busiest_pct(&before, &read()).expect("a compiler thread") <= BUSY_PCT {
-                assert!(std::time::Instant::now() < deadline);
-            }
+            // Only work makes the thread busy, and `eventually` sleeps between its attempts.
+            walrus_wait::eventually("the thread counts as busy", || {
+                let before = read();
+                (0..1000).any(|_| busiest_pct(&before, &read()).expect("a compiler thread") > BUSY_PCT)
+            });
         };
         let thread = std::thread::Builder::new().name("C2 CompilerThread0".into()).spawn(compile);
         thread.expect("a thread").join().expect("it was busy");

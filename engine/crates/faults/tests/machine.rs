@@ -5,15 +5,14 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use walrus_faults::{DiskCache, DiskSize, Machine, cut_power, or_skip};
+use walrus_wait::eventually;
 
 const SIZE: DiskSize = DiskSize::bytes(64 << 20);
 /// Environment variable that names the directory in which the helper process starts a machine.
 const ABANDON: &str = "WALRUS_FAULTS_ABANDON";
-/// Timeout for the kernel to release loop devices.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn write(path: &Path, byte: u8, bytes: usize) -> File {
     let mut file = File::create(path).expect("a file");
@@ -196,12 +195,9 @@ fn a_killed_process_leaves_no_loop_devices_behind() {
     assert_eq!(attached.len(), 2, "{attached:?}");
     owner.kill().expect("the child is running");
     owner.wait().expect("the child can be waited for");
-    let deadline = Instant::now() + WAIT_TIMEOUT;
     for (device, number) in attached {
-        while device.join("loop/backing_file").exists() && attachment(&device) == number {
-            assert!(Instant::now() < deadline, "{} is still attached", device.display());
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let is_attached = || device.join("loop/backing_file").exists() && attachment(&device) == number;
+        eventually(&format!("{} is detached", device.display()), || !is_attached());
     }
 }
 

@@ -4,14 +4,12 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use walrus_faults::{DiskSize, DiskStall, Machine, SmallDisk, or_skip};
+use walrus_wait::{WAIT_TIMEOUT, eventually};
 
 /// Environment variable that names the directory for the helper process to freeze.
 const FREEZE: &str = "WALRUS_FAULTS_FREEZE";
-/// Long enough for any write that is not blocked.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes and fsyncs one block in a child process, because a thread blocked on a frozen disk cannot be killed.
 fn write_to(disk: &Path) -> Child {
@@ -26,14 +24,6 @@ fn waits_for_a_disk(process: &Child) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('D'))
 }
 
-fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while !done() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
-
 #[test]
 fn a_write_blocks_until_the_disk_resumes() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -41,7 +31,7 @@ fn a_write_blocks_until_the_disk_resumes() {
     std::fs::write(dir.path().join("old"), "old").expect("written");
     let stall = machine.stall().expect("the disk stalls");
     let mut writer = write_to(dir.path());
-    wait_until("the writer blocks", || waits_for_a_disk(&writer));
+    eventually("the writer blocks", || waits_for_a_disk(&writer));
     assert_eq!(std::fs::read(dir.path().join("old")).expect("cached reads still succeed"), b"old");
     assert!(writer.try_wait().expect("the child can be waited for").is_none());
     drop(stall);
@@ -61,11 +51,11 @@ fn the_disk_resumes_when_the_process_that_froze_it_is_killed() {
     let mut lines_out = BufReader::new(freezer.stdout.take().expect("a pipe")).lines();
     assert!(lines_out.any(|line| line.expect("text").contains("frozen")), "the freezer froze it");
     let mut writer = write_to(dir.path());
-    wait_until("the writer blocks", || waits_for_a_disk(&writer));
+    eventually("the writer blocks", || waits_for_a_disk(&writer));
     freezer.kill().expect("the child is running");
     freezer.wait().expect("the child can be waited for");
     let mut status = None;
-    wait_until("the disk resumes", || {
+    eventually("the disk resumes", || {
         status = writer.try_wait().expect("the child can be waited for");
         status.is_some()
     });
@@ -91,7 +81,7 @@ fn a_failed_second_freeze_does_not_thaw_the_disk() {
     let stall = DiskStall::start(machine.disk()).expect("the file system freezes");
     DiskStall::start(machine.disk()).expect_err("the disk is already frozen");
     let mut writer = write_to(dir.path());
-    wait_until("the writer blocks", || waits_for_a_disk(&writer));
+    eventually("the writer blocks", || waits_for_a_disk(&writer));
     drop(stall);
     assert!(writer.wait().expect("the child can be waited for").success());
 }

@@ -36,13 +36,15 @@ fn only_the_pair_with_a_round_trip_has_it_and_only_while_the_zones_exist() {
     zones.set_link(1, 2, ZoneLink { round_trip: ROUND_TRIP, ..ZoneLink::default() }).unwrap();
 
     let far = c.round_trip_to(&b).unwrap();
-    assert!(far >= ROUND_TRIP && far < ROUND_TRIP * 3 / 2, "{far:?}");
-    assert!(a.round_trip_to(&b).unwrap() < ROUND_TRIP / 2);
+    assert!(far >= ROUND_TRIP, "{far:?}");
+    // A ping over this link would time out.
+    zones.set_link(1, 2, ZoneLink { round_trip: Duration::from_hours(1), ..ZoneLink::default() }).unwrap();
+    a.round_trip_to(&b).expect("the other pairs have no delay");
     let raised = send_buffers();
     assert_eq!(b.within(|| Ok(send_buffers())).unwrap(), raised);
 
     drop(zones);
-    assert!(c.round_trip_to(&b).unwrap() < ROUND_TRIP / 2);
+    c.round_trip_to(&b).expect("the delay has ended");
     assert_ne!(send_buffers(), raised);
     Zones::create(3, 1).expect("the names are free again");
 }

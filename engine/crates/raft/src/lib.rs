@@ -238,6 +238,12 @@ impl Metadata {
         self.runtime.spawn(task);
     }
 
+    /// Keeps this node's election timeout from expiring, so that any election has another cause.
+    #[cfg(feature = "testing")]
+    pub fn stop_election_timer(&self) {
+        self.raft_node.log.election_timer().set_stopped(true);
+    }
+
     /// Proposes a change through the Raft leader, and waits until it is committed and applied *on this node*. After
     /// `NoLeader` or `TooFewNodes` nothing has changed. After `Unknown` the change may still be applied.
     pub async fn propose(&self, command: Command) -> Result<Outcome, MetadataError> {

@@ -21,8 +21,8 @@ pub mod runbook;
 pub mod secure;
 mod skipped;
 pub mod text;
+pub mod timing;
 pub mod transactions;
-mod wait;
 
 pub use skipped::skipped;
-pub use wait::{Attempt, WAIT_TIMEOUT, eventually, poll_until_timeout};
+pub use walrus_wait::{Attempt, WAIT_TIMEOUT, eventually, poll_for, poll_until_timeout};

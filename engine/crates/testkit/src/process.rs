@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, Receiver};
 use tempfile::TempDir;
 
 use crate::secure::SecurityFiles;
-use crate::{WAIT_TIMEOUT, eventually};
+use crate::{WAIT_TIMEOUT, eventually, timing};
 
 /// Returns the path of the `walrus` binary that Cargo built for the running test program.
 ///
@@ -118,6 +118,7 @@ impl Broker {
         if !flags.iter().any(|flag| flag.starts_with("--listener")) {
             command.args(["--client-port", "0"]);
         }
+        timing::set_defaults(&mut command, flags);
         // Colors must be off even without `NO_COLOR`, because stderr is not a terminal.
         command.env("RUST_LOG", "info").env_remove("NO_COLOR").stderr(Stdio::piped());
         let mut process = Process::spawn(&mut command);

@@ -16,7 +16,7 @@ use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_common::types::{NodeId, SegmentUid};
 use walrus_coordinators::internal_topic::TRANSACTIONS;
 use walrus_metadata::state::{Holdings, Remains, State};
-use walrus_raft::{MetadataError, StoppedMetadata};
+use walrus_raft::StoppedMetadata;
 use walrus_security::tls::{Tls, TlsPaths};
 use walrus_store::inspect::StoppedStore;
 

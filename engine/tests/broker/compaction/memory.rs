@@ -1,10 +1,9 @@
 //! The memory of a pass goes back to the operating system, so that passes on different threads do not add up.
 
-use std::time::{Duration, Instant};
-
 use walrus_common::records::kafka::{BatchBuilder, RecordView};
 use walrus_testkit::process::Broker;
 use walrus_testkit::text::RawClient;
+use walrus_testkit::{WAIT_TIMEOUT, poll_for};
 
 use super::{compact, produce};
 use crate::kafka::client::Client;
@@ -35,11 +34,7 @@ fn the_keys_of_a_pass_take_no_memory_after_it() {
     let before_mib = anonymous_mib(&broker);
     compact(&mut client);
     // An unoptimised pass takes longer than `eventually` waits.
-    let deadline = Instant::now() + Duration::from_mins(5);
-    while text.json("TOPICS")[0]["compacted_offset"] != KEYS {
-        assert!(Instant::now() < deadline, "the pass has not ended");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    poll_for(5 * WAIT_TIMEOUT, || text.json("TOPICS")[0]["compacted_offset"] == KEYS).expect("the pass ends");
     let added_mib = anonymous_mib(&broker).saturating_sub(before_mib);
     assert!(added_mib < 32, "{added_mib} MiB remain");
 }

@@ -94,6 +94,12 @@ fn the_group_extensions_are_on_except_with_dev() {
 }
 
 #[test]
+fn with_dev_a_record_expires_without_a_wait_for_the_next_check() {
+    let dev = config("--dev", "", "");
+    assert_eq!((dev.monitor_check_ms, dev.clock_settle_ms), (100, 0));
+}
+
+#[test]
 fn sizes_and_times_accept_units() {
     let file = "group-retention-ms = '2d'\nmax-frame-bytes = 1_048_576";
     let config = config("--max-segment-bytes 512MiB --idle-timeout-ms 1m30s", "WALRUS_LEASE_TIMEOUT_MS=1.5s", file);

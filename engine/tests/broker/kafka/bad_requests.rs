@@ -1,7 +1,6 @@
 //! A malformed request closes its own connection and affects no other.
 
 use std::io::Read;
-use std::time::Duration;
 
 use kafka_protocol::messages::delete_records_request::{DeleteRecordsPartition, DeleteRecordsTopic};
 use kafka_protocol::messages::update_features_request::FeatureUpdateKey;
@@ -80,7 +79,6 @@ fn a_client_that_stalls_mid_request_is_disconnected() {
     for bytes in [3, 7, 9] {
         let mut client = Client::connect(&broker);
         client.send_raw(&request(18, 0, &[])[..bytes]);
-        client.raw.stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout can be set");
         assert!(matches!(client.raw.stream.read(&mut [0]), Ok(0)), "it is closed after {bytes} bytes");
     }
 }

@@ -8,6 +8,7 @@ use kafka_protocol::records::Compression;
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_testkit::frames::batch;
 use walrus_testkit::text::parse_fetched;
+use walrus_testkit::timing::NEVER_MS;
 
 use super::client::{Client, fetch_request, records};
 use crate::support::TestBroker;
@@ -21,7 +22,7 @@ fn a_long_poll_ends_at_the_next_record_or_after_max_wait() {
     let empty = reader.fetch("t", 0, 200);
     assert!(started.elapsed() >= Duration::from_millis(200));
     assert_eq!((empty.error_code, empty.high_watermark, records(&empty).len()), (0, 0, 0));
-    reader.send(&fetch_request("t", 0, 60_000), 11);
+    reader.send(&fetch_request("t", 0, NEVER_MS.cast_signed()), 11);
     writer.produce("t", batch(&["a"], Compression::None));
     let found = reader.receive::<FetchRequest>(11);
     let partition = &found.responses[0].partitions[0];
@@ -55,7 +56,7 @@ fn a_response_holds_whole_batches_up_to_the_size_limit() {
 fn a_fetch_with_max_bytes_zero_gets_one_batch() {
     let broker = TestBroker::start();
     let mut client = Client::connect(&broker);
-    let mut request = fetch_request("a", 0, 60_000).with_max_bytes(0);
+    let mut request = fetch_request("a", 0, NEVER_MS.cast_signed()).with_max_bytes(0);
     request.topics.extend(fetch_request("b", 0, 0).topics);
     for topic in ["a", "b"] {
         broker.client().call(format!("REGISTER {topic}"));
@@ -105,11 +106,9 @@ fn a_full_response_does_not_wait_for_min_bytes() {
     for _ in 0..5 {
         client.produce("t", batch(&[value.as_str(); 10], Compression::None));
     }
-    let mut request = fetch_request("t", 0, 60_000).with_min_bytes(25_000);
+    let mut request = fetch_request("t", 0, NEVER_MS.cast_signed()).with_min_bytes(25_000);
     request.topics[0].partitions[0].partition_max_bytes = 25_000;
-    let started = Instant::now();
     assert_eq!(records(&client.call(&request, 11).responses[0].partitions[0]).len(), 20);
-    assert!(started.elapsed() < Duration::from_secs(30));
 }
 
 /// Starts a broker with the topics `a` and `b` on a disk that counts reads.
@@ -138,16 +137,15 @@ fn a_fetch_that_waits_for_min_bytes_reads_its_records_once() {
     let (broker, disk) = start_counting();
     let (mut reader, mut writer) = (Client::connect(&broker), Client::connect(&broker));
     let one = batch(&[[7; 1000]], Compression::None);
-    let mut request = fetch_request("a", 0, 60_000).with_min_bytes(200 * one.len() as i32);
+    let mut request = fetch_request("a", 0, NEVER_MS.cast_signed()).with_min_bytes(200 * one.len() as i32);
     request.topics.extend(fetch_request("b", 0, 0).topics);
-    let (started, before) = (Instant::now(), disk.read_bytes());
+    let before = disk.read_bytes();
     reader.send(&request, 11);
     for topic in ["a", "b"].repeat(100) {
         assert_eq!(writer.produce(topic, one.clone()).error_code, 0);
     }
     let found = reader.receive::<FetchRequest>(11).responses;
     assert_eq!([0, 1].map(|at| records(&found[at].partitions[0]).len()), [100, 100]);
-    assert!(started.elapsed() < Duration::from_secs(30), "the last record ends the wait");
     // On a busy machine the request may arrive after the first records, whose size is then overestimated.
     assert!(disk.read_bytes() - before < 440 * one.len() as u64, "{} bytes", disk.read_bytes() - before);
 
@@ -162,25 +160,22 @@ fn errors_and_rollovers_do_not_leave_a_fetch_waiting_for_min_bytes() {
     let broker = TestBroker::start();
     broker.client().call("REGISTER t segment_entries=2");
     let (mut reader, mut writer) = (Client::connect(&broker), Client::connect(&broker));
-    let request = |topic, offset| fetch_request(topic, offset, 60_000).with_min_bytes(5000);
-    let started = Instant::now();
+    let request = |topic, offset| fetch_request(topic, offset, NEVER_MS.cast_signed()).with_min_bytes(5000);
     for (topic, offset, code) in [("t", 1, 1), ("t", -1, 1), ("unknown", 0, 3)] {
         assert_eq!(reader.call(&request(topic, offset), 11).responses[0].partitions[0].error_code, code);
     }
     reader.send(&request("t", 0), 11);
     (0..5).for_each(|_| drop(writer.produce("t", batch(&[[7; 1000]], Compression::None))));
     assert!(!records(&reader.receive::<FetchRequest>(11).responses[0].partitions[0]).is_empty());
-    assert!(started.elapsed() < Duration::from_secs(30));
 }
 
 /// The Java consumer sends such a request when it is closed, and waits for the response.
 #[test]
 fn a_fetch_without_partitions_is_answered_at_once() {
     let broker = TestBroker::start();
-    let nothing = FetchRequest::default().with_max_wait_ms(60_000).with_min_bytes(1).with_max_bytes(1 << 20);
-    let started = Instant::now();
+    let nothing =
+        FetchRequest::default().with_max_wait_ms(NEVER_MS.cast_signed()).with_min_bytes(1).with_max_bytes(1 << 20);
     assert!(Client::connect(&broker).call(&nothing, 11).responses.is_empty());
-    assert!(started.elapsed() < Duration::from_secs(30));
 }
 
 /// The application may still be processing the previous response.

@@ -12,6 +12,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::records::Compression;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, name, produce_to};
+use walrus_testkit::timing::NEVER_MS;
 
 use super::client::{Client, records};
 use crate::support::TestBroker;
@@ -275,12 +276,14 @@ fn a_session_waits_for_min_bytes_across_its_partitions() {
     create(&broker, "partitions=3");
     let waiting = |offsets: &[(i32, i64)], wait_ms| request(offsets).with_min_bytes(3000).with_max_wait_ms(wait_ms);
     let (mut session, _) = Session::open(Client::connect(&broker), waiting(&[(0, 0), (1, 0), (2, 0)], 0));
-    let started = Instant::now();
-    session.send(waiting(&[], 60_000));
+    session.send(waiting(&[], NEVER_MS.cast_signed()));
     [0, 2, 0].into_iter().for_each(|index| write(&broker, index, &[7; 1000]));
     assert_eq!(summary(session.receive()), [(0, 0, 2), (2, 0, 1)]);
-    assert_eq!(summary(session.call(waiting(&[], 60_000))), [(0, 0, 2), (2, 0, 1)], "the same records count again");
-    assert!(started.elapsed() < Duration::from_secs(30));
+    assert_eq!(
+        summary(session.call(waiting(&[], NEVER_MS.cast_signed()))),
+        [(0, 0, 2), (2, 0, 1)],
+        "the same records count again"
+    );
 
     write(&broker, 1, &[7; 1000]);
     let started = Instant::now();
@@ -305,10 +308,10 @@ fn beyond_the_memory_budget_clients_are_served_without_sessions() {
     assert_eq!(summary(response)[0], (0, 0, 1));
 
     // It would hold its partitions in memory for as long as it waits.
-    let idle = request(&[(0, 1); 600]).with_session_epoch(0).with_min_bytes(1).with_max_wait_ms(3_600_000);
+    let idle = request(&[(0, 1); 600]).with_session_epoch(0).with_min_bytes(1).with_max_wait_ms(NEVER_MS.cast_signed());
     let started = Instant::now();
     assert_eq!(summary(other.call(&idle, VERSION))[0], (0, 0, 0));
-    assert!((Duration::from_millis(500)..Duration::from_secs(30)).contains(&started.elapsed()));
+    assert!(started.elapsed() >= Duration::from_millis(500));
 
     session.send(range(600, 1200));
     assert_eq!(session.client.receive::<FetchRequest>(VERSION).error_code, FETCH_SESSION_ID_NOT_FOUND);

@@ -42,7 +42,6 @@ fn stall(broker: &TestBroker, send: impl Fn(&mut Client)) -> Vec<Client> {
     let connect = |_| {
         let mut client = Client::connect(broker);
         socket2::SockRef::from(&client.raw.stream).set_recv_buffer_size(128 << 10).expect("the size can be set");
-        client.raw.stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout can be set");
         send(&mut client);
         client.raw.stream.peek(&mut [0]).expect("the reply starts although earlier clients have stalled");
         client

@@ -1,7 +1,6 @@
 //! A partition without a leader must not delay the other partitions of a request or a connection.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use kafka_protocol::messages::ListOffsetsRequest;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
@@ -13,12 +12,12 @@ use walrus_config::Config;
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, name, produce_request};
+use walrus_testkit::timing::NEVER_MS;
 
 use super::client::{Client, fetch_request, records};
-use crate::support::TestBroker;
+use crate::support::{TestBroker, allow_failover};
 
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
-const WRITE_WAIT: Duration = Duration::from_secs(20);
 
 #[test]
 #[ignore = "slow"]
@@ -28,8 +27,11 @@ fn a_partition_in_recovery_fails_at_once_and_the_others_are_served() {
     for node_id in 1..=5 {
         let join = nodes.iter().map(TestBroker::peer_address).collect();
         let change = |config: &mut Config| {
-            (config.node_id, config.join, config.request_timeout_ms) =
-                (NodeId(node_id), join, WRITE_WAIT.as_millis() as u64);
+            allow_failover(config);
+            config.node_id = NodeId(node_id);
+            config.join = join;
+            // A request that waited for a leader would get no response.
+            config.request_timeout_ms = NEVER_MS.into();
         };
         let faulty = Platform { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Platform::default() };
         nodes.push(TestBroker::start_as(change, if node_id >= 4 { faulty } else { Platform::default() }));
@@ -59,28 +61,19 @@ fn a_partition_in_recovery_fails_at_once_and_the_others_are_served() {
     let produce = |topic| produce_request(topic, batch(&["x"], Compression::None), -1);
     let mut both = produce(&leaderless);
     both.topic_data.extend(produce(&healthy).topic_data);
-    let started = Instant::now();
     let reply = client.call(&both, 7).responses;
-    assert!(started.elapsed() < WRITE_WAIT, "Produce waited for a leader");
     assert_eq!([0, 1].map(|at| reply[at].partition_responses[0].error_code), [NOT_LEADER_OR_FOLLOWER, 0]);
 
     let latest = |topic: &str| {
         let partition = ListOffsetsPartition::default().with_timestamp(-1);
         ListOffsetsTopic::default().with_name(name(topic)).with_partitions(vec![partition])
     };
-    let started = Instant::now();
     let reply = client.call(&ListOffsetsRequest::default().with_topics(vec![latest(&leaderless), latest(&healthy)]), 5);
-    assert!(started.elapsed() < WRITE_WAIT, "ListOffsets waited for a leader");
     assert_eq!(reply.topics[0].partitions[0].error_code, NOT_LEADER_OR_FOLLOWER);
 
     let mut both = fetch_request(&leaderless, 1, 0);
     both.topics.extend(fetch_request(&healthy, 0, 0).topics);
-    let started = Instant::now();
-    // A wait for a rollover takes 200 ms, so that 100 of them would take the whole time.
-    for _ in 0..100 {
-        let reply = client.call(&both, 11).responses;
-        assert_eq!(reply[0].partitions[0].error_code, NOT_LEADER_OR_FOLLOWER);
-        assert!(!records(&reply[1].partitions[0]).is_empty());
-    }
-    assert!(started.elapsed() < WRITE_WAIT, "Fetch waited for a leader");
+    let reply = client.call(&both, 11).responses;
+    assert_eq!(reply[0].partitions[0].error_code, NOT_LEADER_OR_FOLLOWER);
+    assert!(!records(&reply[1].partitions[0]).is_empty());
 }

@@ -1,10 +1,10 @@
 //! Partially received requests that together exceed the memory budget.
 
 use std::io::Read;
-use std::time::Duration;
 
 use walrus_testkit::eventually;
 use walrus_testkit::text::{RawClient, frame};
+use walrus_testkit::timing::NEVER_MS;
 
 use crate::support::TestBroker;
 
@@ -104,10 +104,9 @@ fn a_line_that_waits_in_a_file_is_executed_when_its_newline_arrives() {
 
 #[test]
 fn an_oversized_kafka_request_is_rejected_before_it_has_arrived() {
-    let broker = TestBroker::start();
+    let broker = TestBroker::start_with(|config| config.frame_timeout_ms = NEVER_MS.into());
     let mut client = broker.client();
     // The start of a `Metadata` request of 100 MiB.
     client.send_bytes(&[(100_u32 << 20).to_be_bytes().as_slice(), &[0, 3], &vec![0; 20 << 10]].concat());
-    client.stream.set_read_timeout(Some(Duration::from_secs(10))).expect("the timeout is valid");
     assert_eq!(client.stream.read(&mut [0]).expect("the broker closes the connection"), 0);
 }

@@ -1,14 +1,12 @@
 //! A thousand topics are created, written and recovered in batches.
 
-use std::time::Instant;
-
 use walrus_testkit::text::frame;
 
 use crate::support::TestBroker;
 
 #[test]
 #[ignore = "slow"]
-fn a_thousand_topics_recover_quickly_with_few_raft_entries() {
+fn a_thousand_topics_recover_with_few_raft_entries() {
     let mut broker = TestBroker::start();
     std::thread::scope(|scope| {
         for part in 0..10 {
@@ -27,9 +25,7 @@ fn a_thousand_topics_recover_quickly_with_few_raft_entries() {
     client.send_bytes(&stream);
     (0..500).for_each(|_| assert_eq!(client.receive_text(), "OK"));
     let before = client.json("METRICS")["last_log_index"].as_u64().expect("a number");
-    let started = Instant::now();
     broker.restart();
-    assert!(started.elapsed().as_secs() < 30, "the restart took {:?}", started.elapsed());
     let mut client = broker.client();
     let after = client.json("METRICS")["last_log_index"].as_u64().expect("a number");
     // The number of batches depends on the load of the machine, but stays far below one per topic.

@@ -1,7 +1,6 @@
 //! A node's disk stalls: its I/O blocks without an error while its network keeps working.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use walrus_common::platform::Platform;
 use walrus_common::platform::disk::Disk;
@@ -9,7 +8,7 @@ use walrus_common::types::NodeId;
 use walrus_store::disk::faulty::FaultDisk;
 use walrus_testkit::eventually;
 
-use crate::support::TestBroker;
+use crate::support::{TestBroker, allow_failover};
 
 /// Starts nodes 1 to 3, each with its own fault-injecting disk.
 fn cluster() -> Vec<(Arc<FaultDisk>, TestBroker)> {
@@ -18,7 +17,11 @@ fn cluster() -> Vec<(Arc<FaultDisk>, TestBroker)> {
         let join = nodes.iter().map(|(_, broker)| broker.peer_address()).collect();
         let disk = Arc::new(FaultDisk::default());
         let platform = Platform { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Platform::default() };
-        let change = |config: &mut walrus_config::Config| (config.node_id, config.join) = (NodeId(node_id), join);
+        let change = |config: &mut walrus_config::Config| {
+            allow_failover(config);
+            config.node_id = NodeId(node_id);
+            config.join = join;
+        };
         nodes.push((disk, TestBroker::start_as(change, platform)));
     }
     let counted = |broker: &TestBroker| {
@@ -49,12 +52,11 @@ fn partitions_fail_over_from_a_stalled_disk_and_the_node_recovers() {
             let topic = topic.expect("leaders are assigned round-robin");
             let put = format!("PUT {topic} x");
             eventually("the topic accepts writes", || clients[asked].call(&put) == "OK");
-            let (began, stall) = (Instant::now(), nodes[node_id - 1].0.hang());
+            let stall = nodes[node_id - 1].0.hang();
             // Early writes may succeed before the leader changes, so wait for both.
             eventually("the partition fails over", || {
                 clients[asked].call(&put) == "OK" && leader(&topic, &mut clients[asked]) != Some(node_id as u64)
             });
-            println!("{durability}, node {node_id}: writable elsewhere after {} ms", began.elapsed().as_millis());
             drop(stall);
             eventually("the node is ready again", || {
                 nodes[node_id - 1].1.client().json("METRICS")["walrus"]["ready"] == true

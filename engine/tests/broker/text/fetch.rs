@@ -3,8 +3,9 @@
 use std::time::Instant;
 
 use walrus_client::{ClientConfig, Reader, ReaderConfig};
+use walrus_testkit::eventually;
 use walrus_testkit::text::{frame, parse_fetched};
-use walrus_testkit::{WAIT_TIMEOUT, eventually};
+use walrus_testkit::timing::NEVER_MS;
 
 use crate::support::TestBroker;
 
@@ -87,13 +88,22 @@ fn a_long_poll_does_not_delay_shutdown() {
     let mut broker = TestBroker::start();
     let mut reader = broker.client();
     reader.call("REGISTER t");
-    reader.send("FETCH t 0 10 1000 60000");
-    let started = Instant::now();
+    let mut observer = broker.client();
+    let mut bytes_in = || observer.json("METRICS")["walrus"]["bytes_in"].as_u64().expect("a number");
+    let request = format!("FETCH t 0 10 1000 {NEVER_MS}");
+    let mut expected = bytes_in() + frame(request.as_bytes()).len() as u64;
+    reader.send(&request);
+    eventually("the broker has read the request", || {
+        expected += frame(b"METRICS").len() as u64;
+        bytes_in() == expected
+    });
+
     broker.stop();
-    assert!(started.elapsed().as_secs() < 5);
+    // A poll that had outlasted the shutdown would get no reply.
+    assert_eq!(reader.receive_text(), "ERR NotReady the broker is stopping");
 }
 
-/// A long poll holds its connection for a minute, but must reserve memory only once there is data.
+/// A long poll holds its connection, but must reserve memory only once there is data.
 #[test]
 fn long_polls_hold_no_reply_memory_while_they_wait() {
     const READERS: usize = 16;
@@ -105,12 +115,12 @@ fn long_polls_hold_no_reply_memory_while_they_wait() {
     let mut client = broker.client();
     client.call("REGISTER t");
     let mut readers: Vec<_> = (0..READERS).map(|_| broker.client()).collect();
+    let long_poll = format!("FETCH t 0 10 262144 {NEVER_MS}");
     for reader in &mut readers {
-        reader.send("FETCH t 0 10 262144 60000");
+        reader.send(&long_poll);
         reader.send("PING");
     }
-    let started = Instant::now();
-    let sent = READERS * (frame(b"FETCH t 0 10 262144 60000").len() + frame(b"PING").len());
+    let sent = READERS * (frame(long_poll.as_bytes()).len() + frame(b"PING").len());
     eventually("the broker has read all requests", || {
         client.json("METRICS")["walrus"]["bytes_in"].as_u64().expect("a number") >= sent as u64
     });
@@ -120,5 +130,4 @@ fn long_polls_hold_no_reply_memory_while_they_wait() {
         assert_eq!(parse_fetched(&reader.receive()), (1, vec![b"x".to_vec()]));
         assert_eq!(reader.receive_text(), "OK");
     }
-    assert!(started.elapsed() < WAIT_TIMEOUT / 2, "a reader was blocked by another long poll");
 }

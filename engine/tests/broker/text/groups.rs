@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use walrus_testkit::eventually;
 use walrus_testkit::text::RawClient;
-use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::TestBroker;
 
@@ -58,14 +58,13 @@ fn unused_groups_expire_and_an_empty_get_counts_as_use() {
     assert_eq!(client.call("GET t leaves"), "OK x");
     assert_eq!(client.call("GET t stays"), "OK x");
     let started = Instant::now();
-    let (mut asked, mut expired) = (Instant::now(), false);
-    while started.elapsed() < 3 * RETENTION || !expired {
+    let mut asked = started;
+    eventually("the unused group expires", || {
         let before = std::mem::replace(&mut asked, Instant::now());
         let reply = client.call("GET t stays");
         // On a busy machine, the test itself may pause for longer than the retention.
         assert!(reply == "EMPTY" || before.elapsed() > RETENTION, "{reply}: the group expired while in use");
-        expired = !names(&mut client).contains(&"leaves".to_owned());
-        assert!(started.elapsed() < WAIT_TIMEOUT, "the unused group never expires");
-    }
+        started.elapsed() > 3 * RETENTION && !names(&mut client).contains(&"leaves".to_owned())
+    });
     assert_eq!(client.call("GET t leaves"), "OK x");
 }

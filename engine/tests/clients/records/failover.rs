@@ -1,10 +1,10 @@
 //! The commands on a cluster whose leaders fail.
 
 use std::io::Write;
-use std::time::{Duration, Instant};
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::{FAILOVER, NEVER_MS};
 
 use super::{Cli, keyed_lines, lines_of};
 
@@ -15,7 +15,7 @@ pub(super) fn cli_of(cluster: &Cluster) -> Cli {
 #[test]
 #[ignore = "slow"]
 fn produce_and_follow_survive_the_death_of_the_leader() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     let cli = cli_of(&cluster);
     cluster.register("a", &["segment_entries=1500"]);
     let input = keyed_lines(20_000, 500);
@@ -41,20 +41,18 @@ fn produce_and_follow_survive_the_death_of_the_leader() {
 #[test]
 #[ignore = "slow"]
 fn produce_keeps_each_partition_in_order_while_leaders_move_and_one_freezes() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with(3, &[FAILOVER]);
     let cli = cli_of(&cluster);
     cluster.register("a", &["partitions=3", "segment_entries=1500", "rotate=always"]);
     let input = keyed_lines(30_000, 1000);
-    let mut producer = cli.spawn("produce a --key-separator : --timeout-ms 120000");
+    let mut producer = cli.spawn(&format!("produce a --key-separator : --timeout-ms {NEVER_MS}"));
     let mut stdin = producer.stdin.take().unwrap();
-    let (before, after) = input.as_bytes().split_at(input.len() / 2);
-    stdin.write_all(before).unwrap();
+    let half = input.len() / 2;
+    stdin.write_all(&input.as_bytes()[..half]).unwrap();
 
     cluster.node(3).pause();
-    let frozen_at = Instant::now();
-    stdin.write_all(after).unwrap();
-    drop(stdin);
-    assert!(producer.wait().unwrap().success() && frozen_at.elapsed() < Duration::from_secs(100));
+    std::thread::spawn(move || stdin.write_all(&input.as_bytes()[half..]));
+    assert!(eventually("the producer ends", || producer.try_wait().unwrap()).success());
     cluster.node(3).resume();
 
     let number = |record: &serde_json::Value| record["value"].as_str().unwrap().parse::<usize>().unwrap();
@@ -66,24 +64,23 @@ fn produce_keeps_each_partition_in_order_while_leaders_move_and_one_freezes() {
 #[test]
 #[ignore = "slow"]
 fn follow_leaves_a_frozen_leader_before_the_request_timeout() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("a", &[]);
     let cli = cli_of(&cluster);
     cli.run("produce a before");
-    let mut consumer = cli.spawn("consume a --follow --count 2 --timeout-ms 120000");
+    let mut consumer = cli.spawn(&format!("consume a --follow --count 2 --timeout-ms {NEVER_MS}"));
     let mut lines = lines_of(&mut consumer);
     assert_eq!(lines.next().as_deref(), Some("before"));
     cluster.node(cluster.leader(1, "a")).pause();
-    let frozen_at = Instant::now();
     cli.run("produce a after --timeout-ms 120000");
+    assert!(eventually("the consumer ends", || consumer.try_wait().unwrap()).success());
     assert_eq!(lines.next().as_deref(), Some("after"));
-    assert!(frozen_at.elapsed() < Duration::from_secs(100) && consumer.wait().unwrap().success());
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_restore_survives_its_own_death_and_that_of_the_leader() {
-    let (mut cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    let (mut cluster, dir) = (Cluster::start_with(3, &[FAILOVER]), tempfile::tempdir().unwrap());
     let (cli, dir) = (cli_of(&cluster), dir.path().display());
     cluster.register("a", &[]);
     let input = keyed_lines(100_000, 400);

@@ -16,6 +16,7 @@ use walrus_testkit::frames::call;
 use walrus_testkit::process::Broker;
 use walrus_testkit::runbook::tool;
 use walrus_testkit::text::RawClient;
+use walrus_testkit::timing::FAILOVER;
 
 use super::failover::cli_of;
 use super::{Cli, keyed_lines};
@@ -24,7 +25,7 @@ const DISK: DiskSize = DiskSize::bytes(768 << 20);
 
 /// Starts nodes that can lose power. Returns `None` without the privileges for that.
 fn start(nodes: u64, flags: &[&str]) -> Option<(Cluster, Cli)> {
-    let mut cluster = Cluster::prepare_here(nodes, &[&["--flush-interval-ms", "3600000"], flags].concat());
+    let mut cluster = Cluster::prepare_here(nodes, &[&[FAILOVER, "--flush-interval-ms", "3600000"], flags].concat());
     cluster.ids().into_iter().all(|id| cluster.node_mut(id).put_on_machine(DISK)).then_some(())?;
     cluster.start_all_fresh();
     let cli = cli_of(&cluster);

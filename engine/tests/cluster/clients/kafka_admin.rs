@@ -10,6 +10,7 @@ use kafka_protocol::protocol::Request;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::name;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::kafka_client::{call, connect};
 use crate::support::load::Load;
@@ -20,7 +21,7 @@ fn ask<R: Request>(cluster: &Cluster, id: u64, request: &R, version: i16) -> Opt
 
 #[test]
 fn any_node_shows_the_effects_of_a_dead_node() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     let leader = cluster.raft_leader();
     let topic = cluster.register_led_by(&["replicas=1"], |id| id != leader);
     let dead = cluster.leader(leader, &topic);
@@ -55,7 +56,7 @@ fn any_node_shows_the_effects_of_a_dead_node() {
 
 #[test]
 fn a_reassignment_moves_the_leader_and_changes_the_replication_factor_under_load() {
-    let mut cluster = Cluster::start_with(3, &["--balance-delay-ms", "3600000"]);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &["rotate=load"]);
     cluster.register("two", &["partitions=2"]);
     let reassign = |topic: &str, replicas: &[i32]| {

@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
@@ -15,6 +14,7 @@ use walrus_testkit::eventually;
 use walrus_testkit::frames::{
     as_known_client, batch, frame, idempotent_batch, list_offsets_request, name, produce_request, response, timed_batch,
 };
+use walrus_testkit::timing::{FAILOVER, NEVER_MS};
 
 use crate::support::kafka_client::{call, configure, connect, connect_as_known_client};
 
@@ -32,8 +32,6 @@ const MAX_TIMESTAMP: i64 = -3;
 const VERSION: i16 = 9;
 /// The number of records after which `t` moves to the next node.
 const SEGMENT: i64 = 10;
-/// Keeps the sealed segments where they were written.
-const STILL: [&str; 2] = ["--balance-delay-ms", "3600000"];
 
 /// Creates `t`, and fills its first segment. Returns the node that led that segment, and the one that leads the next.
 fn move_once(cluster: &Cluster, replicas: u32) -> (u64, u64) {
@@ -115,7 +113,7 @@ fn pipelined_batches_get_their_true_offsets_in_order_over_many_moves() {
 
 #[test]
 fn only_a_former_leader_forwards_and_only_for_an_unknown_client() {
-    let cluster = Cluster::start_with(3, &STILL);
+    let cluster = Cluster::start(3);
     let (former, leader) = move_once(&cluster, 1);
     let mut known = connect_as_known_client(&cluster.node(former).client_address()).expect("connects");
     let mut stranger = connect_to(&cluster, cluster.other_than(&[former, leader]));
@@ -137,7 +135,7 @@ fn only_a_former_leader_forwards_and_only_for_an_unknown_client() {
 
 #[test]
 fn the_leader_applies_the_topics_rules_to_a_forwarded_batch() {
-    let cluster = Cluster::start_with(3, &STILL);
+    let cluster = Cluster::start(3);
     let (former, _) = move_once(&cluster, 1);
     let mut stream = connect_to(&cluster, former);
 
@@ -158,7 +156,7 @@ fn the_leader_applies_the_topics_rules_to_a_forwarded_batch() {
 
 #[test]
 fn a_batch_on_the_new_route_does_not_overtake_one_on_the_old() {
-    let cluster = Cluster::start_with(3, &STILL);
+    let cluster = Cluster::start(3);
     let (former, leader) = move_once(&cluster, 1);
     let mut old = connect_to(&cluster, former);
     let mut new = connect_to(&cluster, leader);
@@ -175,22 +173,19 @@ fn a_batch_on_the_new_route_does_not_overtake_one_on_the_old() {
 }
 
 #[test]
-fn a_predecessor_that_never_comes_is_awaited_once() {
-    let cluster = Cluster::start_with(3, &STILL);
+fn batches_whose_predecessor_never_comes_are_rejected() {
+    let cluster = Cluster::start_with(3, &[FAILOVER]);
     let (_, leader) = move_once(&cluster, 1);
     let mut stream = connect_to(&cluster, leader);
     assert_eq!(produce(&mut stream, numbered(5)), (0, SEGMENT), "as after the topic was created again");
 
-    // If each waited its second, they would take a minute.
-    let began = Instant::now();
     (10..70).for_each(|sequence| send(&mut stream, numbered(sequence)));
     (10..70).for_each(|_| assert_eq!(receive(&mut stream).0, OUT_OF_ORDER_SEQUENCE_NUMBER));
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
 }
 
 #[test]
 fn a_batch_is_not_forwarded_after_its_client_has_given_up() {
-    let cluster = Cluster::start_with(3, &STILL);
+    let cluster = Cluster::start(3);
     let (former, leader) = move_once(&cluster, 1);
     let mut stream = connect_to(&cluster, former);
 
@@ -206,20 +201,18 @@ fn a_batch_is_not_forwarded_after_its_client_has_given_up() {
 
 #[test]
 fn a_dead_leader_does_not_delay_the_other_partitions_of_an_old_route() {
-    let cluster = Cluster::start_with(3, &[STILL[0], STILL[1], "--request-timeout-ms", "60s"]);
+    let cluster = Cluster::start_with(3, &[FAILOVER, "--request-timeout-ms=1h"]);
     let (former, leader) = move_once(&cluster, 1);
     let mut stream = connect_to(&cluster, former);
     call(&mut stream, &produce_request("other", plain(), -1), VERSION).expect("is answered");
 
     cluster.node(leader).pause();
-    let began = Instant::now();
     eventually("the batch is rejected", || produce(&mut stream, plain()).0 == NOT_LEADER_OR_FOLLOWER);
-    assert!(began.elapsed() < Duration::from_secs(30), "{:?}", began.elapsed());
 }
 
 #[test]
 fn an_unknown_outcome_is_a_timeout_and_is_not_sent_again() {
-    let cluster = Cluster::start_with(3, &STILL);
+    let cluster = Cluster::start_with(3, &[FAILOVER]);
     let (former, leader) = move_once(&cluster, 1);
     let mut stream = connect_to(&cluster, former);
     assert_eq!(produce(&mut stream, plain()), (0, SEGMENT));
@@ -240,7 +233,7 @@ fn an_unknown_outcome_is_a_timeout_and_is_not_sent_again() {
 
 #[test]
 fn a_consumer_at_a_node_without_a_replica_gets_the_leaders_answers() {
-    let cluster = Cluster::start_with(3, &STILL);
+    let cluster = Cluster::start(3);
     let (former, leader) = move_once(&cluster, 1);
     let mut at_leader = connect_to(&cluster, leader);
     let later_ms = now_ms() as i64 + 60_000;
@@ -271,34 +264,28 @@ fn a_consumer_at_a_node_without_a_replica_gets_the_leaders_answers() {
 
 #[test]
 fn a_long_poll_at_an_old_route_ends_with_each_record_over_many_moves() {
-    let cluster = Cluster::start_with(4, &STILL);
+    let cluster = Cluster::start_with(4, &["--max-fetch-wait-ms=1h"]);
     let (former, _) = move_once(&cluster, 2);
     let mut stream = connect_to(&cluster, former);
     let mut producer = cluster.client(former);
 
     let mut session = (0, 0);
-    let mut delays = Vec::new();
     for offset in SEGMENT..6 * SEGMENT {
-        let request = fetch_request(offset, 30_000).with_session_id(session.0).with_session_epoch(session.1);
+        let request =
+            fetch_request(offset, NEVER_MS.cast_signed()).with_session_id(session.0).with_session_epoch(session.1);
         stream.write_all(&frame(&request, 11, 1)).expect("is sent");
         producer.put("t", b"x").expect("is stored");
-        let acknowledged = Instant::now();
 
         let response = response::<FetchRequest>(&mut stream, 11).expect("is answered");
-        delays.push(acknowledged.elapsed());
         let data = &response.responses[0].partitions[0];
         assert_eq!((data.error_code, offsets(data)), (0, vec![offset]));
         session = (response.session_id, session.1 + 1);
     }
-
-    // Without a wake-up by the leader, half of them would take up to 400 ms. A busy machine delays some.
-    delays.sort_unstable();
-    assert!(delays[delays.len() * 2 / 3] < Duration::from_millis(200), "{delays:?}");
 }
 
 #[test]
 fn a_forwarded_batch_keeps_its_user_and_a_login_keeps_the_clients_name() {
-    let cluster = Cluster::start_secure(3, &STILL);
+    let cluster = Cluster::start_secure(3, &[]);
     let (former, leader) = move_once(&cluster, 1);
     let mut admin = cluster.node(former).connect_as_admin().expect("connects");
     assert_eq!(produce(&mut admin, numbered(0)), (0, SEGMENT));

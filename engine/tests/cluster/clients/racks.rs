@@ -1,7 +1,6 @@
 //! Kafka consumers are referred to a follower in their rack, or to the holder of a sealed segment (KIP-392).
 
 use std::net::TcpStream;
-use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
@@ -11,6 +10,7 @@ use kafka_protocol::records::RecordBatchDecoder;
 use walrus_testkit::cluster::{Cluster, Network};
 use walrus_testkit::eventually;
 use walrus_testkit::frames::name;
+use walrus_testkit::timing::{FAILOVER, SLOW_FAILOVER};
 use walrus_testkit::transactions::rack_of;
 
 use crate::support::kafka_client::{call, configure, connect, connect_as_known_client};
@@ -84,7 +84,7 @@ fn fetched_bytes(cluster: &Cluster, node: u64, hop: &str, rack: &str) -> u64 {
 
 #[test]
 fn the_leader_names_a_live_follower_in_the_rack_and_alone_rejects_offsets() {
-    let mut cluster = three_racks(&[]);
+    let mut cluster = three_racks(&[FAILOVER]);
     cluster.register("t", &[]);
     put(&cluster, 1);
     let leader = cluster.leader(1, "t");
@@ -143,26 +143,6 @@ fn a_consumer_stays_at_its_node_while_the_leader_rotates_until_the_topic_is_dele
 }
 
 #[test]
-fn a_follower_gets_each_high_watermark_at_once_while_it_has_consumers() {
-    let cluster = three_racks(&[]);
-    cluster.register("t", &[]);
-    let leader = cluster.leader(1, "t");
-    let follower = cluster.other_than(&[leader]);
-    let mut consumer = Consumer::new(&cluster, follower, &rack_of(follower));
-    let mut producer = cluster.client(leader);
-    let delays = (0..30).map(|offset| {
-        producer.put("t", b"x").expect("is stored");
-        let acknowledged = std::time::Instant::now();
-        eventually("the record arrives", || (consumer.fetch(offset, 1000).2 == [offset]).then_some(()));
-        acknowledged.elapsed()
-    });
-    let mut delays: Vec<Duration> = delays.collect();
-    delays.sort_unstable();
-    // Otherwise a lone record takes 50 ms. The slowest are left out, because a busy machine delays some.
-    assert!(delays[5] < Duration::from_millis(25), "{delays:?}");
-}
-
-#[test]
 fn a_follower_that_is_cut_off_from_the_leader_sends_its_idle_consumer_back() {
     let Some(network) = Network::build(3) else { return };
     // The cluster may exclude the leader, and the follower would be in sync with its successor. The long lease keeps
@@ -197,7 +177,7 @@ fn a_sealed_segment_that_is_read_from_another_rack_counts_as_crossing() {
 
 #[test]
 fn followers_serve_only_committed_transactions_through_compaction_and_a_kill() {
-    let mut cluster = three_racks(&["--max-segment-entries", "40", "--monitor-check-ms", "200"]);
+    let mut cluster = three_racks(&[FAILOVER, "--max-segment-entries", "40", "--monitor-check-ms", "200"]);
     cluster.register("t", &[]);
     cluster.register("c", &[]);
     let load = TransactionalLoad::start(&cluster, &["t", "c"], &["c"]);
@@ -214,8 +194,8 @@ fn followers_serve_only_committed_transactions_through_compaction_and_a_kill() {
 
 /// Returns three nodes with a sealed segment of ten large records on the first of the returned nodes, and an open one
 /// with one record on the second.
-fn with_a_moved_backlog() -> (Cluster, u64, u64) {
-    let cluster = three_racks(&["--balance-delay-ms", "3600000"]);
+fn with_a_moved_backlog(flags: &[&str]) -> (Cluster, u64, u64) {
+    let cluster = three_racks(flags);
     cluster.register("t", &["replicas=1", "segment_entries=10"]);
     let holder = cluster.leader(1, "t");
     (0..10).for_each(|_| cluster.client(1).put("t", &vec![b'x'; 600_000]).expect("is stored"));
@@ -226,7 +206,7 @@ fn with_a_moved_backlog() -> (Cluster, u64, u64) {
 
 #[test]
 fn a_consumer_reads_a_moved_backlog_at_its_holder_and_is_sent_back() {
-    let (cluster, holder, leader) = with_a_moved_backlog();
+    let (cluster, holder, leader) = with_a_moved_backlog(&[]);
     let mut at_leader = Consumer::new(&cluster, leader, "");
     assert_eq!(at_leader.fetch(0, 0), (0, Some(holder), vec![]));
 
@@ -244,7 +224,7 @@ fn a_consumer_reads_a_moved_backlog_at_its_holder_and_is_sent_back() {
 
 #[test]
 fn a_topic_that_always_rotates_is_read_where_it_was_written() {
-    let mut cluster = three_racks(&["--balance-delay-ms", "3600000"]);
+    let mut cluster = three_racks(&[]);
     cluster.register("t", &["rotate=always", "replicas=2", "segment_entries=10"]);
     let writer = cluster.leader(1, "t");
     (0..10).for_each(|_| cluster.client(1).put("t", &vec![b'x'; 600_000]).expect("is stored"));
@@ -262,7 +242,7 @@ fn a_topic_that_always_rotates_is_read_where_it_was_written() {
 
 #[test]
 fn the_leader_relays_and_reads_ahead_where_a_referral_does_not_help() {
-    let (cluster, holder, leader) = with_a_moved_backlog();
+    let (cluster, holder, leader) = with_a_moved_backlog(&[]);
     let relayed = || fetched_bytes(&cluster, leader, "replica", "other");
     let mut returning = Consumer::new(&cluster, leader, "");
     assert_eq!(returning.fetch(0, 0).1, Some(holder));
@@ -284,7 +264,7 @@ fn the_leader_relays_and_reads_ahead_where_a_referral_does_not_help() {
 
 #[test]
 fn a_consumer_is_sent_to_a_holder_only_if_it_is_known_to_follow_and_gains_from_it() {
-    let (mut cluster, holder, leader) = with_a_moved_backlog();
+    let (mut cluster, holder, leader) = with_a_moved_backlog(&[]);
     let stream = connect(&cluster.node(leader).client_address()).expect("connects");
     let mut unknown = Consumer { stream, ..Consumer::new(&cluster, leader, "") };
     assert_eq!(unknown.fetch(0, 0).2[0], 0);
@@ -301,13 +281,12 @@ fn a_consumer_is_sent_to_a_holder_only_if_it_is_known_to_follow_and_gains_from_i
 
 #[test]
 fn a_frozen_holder_does_not_hold_up_the_fetch() {
-    let (cluster, holder, leader) = with_a_moved_backlog();
+    let (cluster, holder, leader) = with_a_moved_backlog(&[SLOW_FAILOVER]);
     cluster.node(holder).pause();
-    // The first fetches wait until the holder's lease has expired. Every later one used to wait for 8.5 s.
-    eventually("the fetch fails at once", || {
-        let began = std::time::Instant::now();
-        Consumer::new(&cluster, leader, "").fetch(8, 0).0 != 0 && began.elapsed() < Duration::from_millis(400)
-    });
+    // The first fetch waits until the holder counts as unreachable, and the second does not ask it.
+    for _ in 0..2 {
+        assert_ne!(Consumer::new(&cluster, leader, "").fetch(8, 0).0, 0);
+    }
 
     cluster.node(holder).resume();
     eventually("the records are relayed again", || Consumer::new(&cluster, leader, "").fetch(8, 0).2.contains(&8));

@@ -11,10 +11,10 @@ use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_broker_request, name};
 use walrus_testkit::text::RawClient;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::kafka_client::{call, connect};
 
-const NO_BALANCING: [&str; 2] = ["--balance-delay-ms", "3600000"];
 const RECORDS: usize = 35;
 
 fn ask<R: Request>(cluster: &Cluster, request: &R, version: i16) -> R::Response {
@@ -77,7 +77,7 @@ fn pause_copying(cluster: &Cluster, is_paused: bool) {
 
 /// Starts a cluster whose topic `t` has several segments on these nodes.
 fn with_backlog(nodes: u64, replicas: &[i32]) -> Cluster {
-    let cluster = Cluster::start_with(nodes, &NO_BALANCING);
+    let cluster = Cluster::start_with(nodes, &[FAILOVER]);
     cluster.register("t", &["rotate=never", "segment_entries=10", &format!("replicas={}", replicas.len())]);
     reassign(&cluster, replicas);
     for _ in 0..RECORDS {

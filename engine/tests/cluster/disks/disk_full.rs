@@ -6,6 +6,7 @@ use walrus_faults::{FileSystem, SmallDisk, or_skip};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::text::RawClient;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::under_load::UnderLoad;
 
@@ -16,7 +17,7 @@ const SEGMENTS: u64 = 12;
 
 /// Starts a cluster under load and fills the disk of node [`SMALL`].
 fn with_a_full_disk() -> Option<(UnderLoad, SmallDisk)> {
-    let mut cluster = Cluster::prepare_here(3, &[]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER]);
     std::fs::create_dir_all(cluster.node(SMALL).data_dir()).expect("the mount point is created");
     let disk = or_skip(SmallDisk::mount(&cluster.node(SMALL).data_dir(), 48 << 20, 10_000))?;
     cluster.start_all_fresh();
@@ -51,7 +52,7 @@ fn a_node_with_a_full_disk_can_be_decommissioned() {
 /// while space comes free, block by block. Each start must exit or get past its first metadata write.
 fn a_node_whose_metadata_log_cannot_be_written_exits(kind: FileSystem) {
     const CRUMBS: usize = 80;
-    let mut cluster = Cluster::prepare_here(1, &[]);
+    let mut cluster = Cluster::prepare_here(1, &[FAILOVER]);
     let node = cluster.node_mut(1);
     let dir = node.data_dir();
     std::fs::create_dir_all(&dir).expect("the mount point is created");

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::load::Load;
 
 #[test]
 fn a_follower_comes_back_with_an_empty_disk() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     let topic = cluster.register_led_by(&["segment_entries=1000"], |leader| leader != 3);
     let load = Load::start(&cluster, &topic);
     load.wait_acked(3_000);
@@ -26,7 +27,7 @@ fn a_follower_comes_back_with_an_empty_disk() {
 #[test]
 #[ignore = "long: waits for full replication after each disk loss"]
 fn every_disk_is_replaced_in_turn_without_loss() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &["segment_entries=500"]);
     // No write closes this topic's segment, so it must be sealed for repair.
     cluster.register("idle", &["durability=synced"]);
@@ -51,7 +52,7 @@ fn every_disk_is_replaced_in_turn_without_loss() {
 
 #[test]
 fn a_wiped_first_node_rejoins_even_without_the_join_flag() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &[]);
     cluster.client(2).put("t", b"x").expect("PUT");
     cluster.node_mut(1).kill();
@@ -70,7 +71,8 @@ fn a_wiped_first_node_that_founded_a_new_cluster_stops_when_the_old_one_returns(
 }
 
 fn stop_a_second_cluster(is_secure: bool) {
-    let mut cluster = if is_secure { Cluster::start_secure(3, &[]) } else { Cluster::start_open(3, &[]) };
+    let mut cluster =
+        if is_secure { Cluster::start_secure(3, &[FAILOVER]) } else { Cluster::start_open(3, &[FAILOVER]) };
     cluster.register("t", &[]);
     cluster.client(1).put("t", b"x").expect("PUT");
     cluster.ids().into_iter().for_each(|id| cluster.node_mut(id).kill());

@@ -16,6 +16,7 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::name;
 use walrus_testkit::runbook::{Runbook, contents, tool};
+use walrus_testkit::timing::FAILOVER;
 use walrus_testkit::{eventually, poll_until_timeout};
 
 use crate::support::kafka_client::{KafkaClient, call, connect};
@@ -24,7 +25,7 @@ const RECORDS: u64 = 25;
 
 /// Starts three seeds, and writes [`RECORDS`] records to topic `t`, in segments of ten that every node holds.
 fn cluster_with_records() -> Cluster {
-    let mut cluster = Cluster::prepare_here(3, &[]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER]);
     cluster.set_seeds(&[1, 2, 3]);
     (1..=3).for_each(|id| cluster.node_mut(id).start(&[]));
     cluster.wait_healthy();
@@ -149,8 +150,9 @@ fn the_runbook_restores_a_full_cluster_from_one_survivor() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_runbook_keeps_the_records_of_all_survivors_when_the_voters_are_lost() {
-    let mut cluster = Cluster::start_open(7, &["--balance-delay-ms", "1h"]);
+    let mut cluster = Cluster::start_open(7, &[FAILOVER]);
     let topics: Vec<String> = (0..7).map(|number| format!("t{number}")).collect();
     let put_all = |cluster: &Cluster, id, value: &str| {
         let mut client = cluster.client(id);
@@ -235,7 +237,7 @@ fn call_any<R: Request>(cluster: &Cluster, request: &R, version: i16, code: fn(&
 #[test]
 fn transactions_and_their_groups_work_again_once_the_loss_is_accepted() {
     const REMEDY: &str = "walrus-cli cluster accept-transaction-loss";
-    let mut cluster = Cluster::start_open(3, &[]);
+    let mut cluster = Cluster::start_open(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let id = || StrBytes::from_static_str("x");
     for key_type in [0, 1] {

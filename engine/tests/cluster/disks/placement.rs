@@ -36,6 +36,7 @@ fn files(cluster: &Cluster, node: u64) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn decommissioning_copies_nothing_to_a_node_without_room() {
     let Some((mut cluster, disks)) = start_with(&[""; 5], NEVER) else { return };
     squeeze_until_known(&cluster, &disks, 5);
@@ -51,6 +52,7 @@ fn decommissioning_copies_nothing_to_a_node_without_room() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compaction_does_not_merge_a_partition_back_onto_the_disk_that_it_has_left() {
     let Some((cluster, disks)) = start_with(&[""; 4], NEVER) else { return };
     cluster.register("t", &["rotate=load", "segment_entries=200"]);
@@ -72,6 +74,7 @@ fn compaction_does_not_merge_a_partition_back_onto_the_disk_that_it_has_left() {
 }
 
 #[test]
+#[ignore = "long"]
 fn idle_leaders_even_out_after_a_move_for_pressure_and_the_hot_partition_stays() {
     let Some((cluster, disks)) = start_with(&[""; 4], "2000") else { return };
     cluster.register("hot", &["rotate=load", "segment_entries=200"]);

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::process::segment_files;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::load::Load;
 
@@ -22,7 +23,7 @@ fn lose_newest(data_dir: &Path) {
 
 #[test]
 fn a_power_failure_of_all_nodes_reports_the_lost_offsets() {
-    let mut cluster = Cluster::start_with(3, &["--flush-interval-ms", "3600000"]);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER, "--flush-interval-ms", "3600000"]);
     cluster.register("t", &["segment_entries=1500"]);
     let load = Load::start(&cluster, "t");
     load.wait_acked(4_000);

@@ -8,6 +8,7 @@ use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, frame, produce_request};
 use walrus_testkit::process::segment_files;
+use walrus_testkit::timing::FAILOVER;
 use walrus_testkit::transactions::rack_of;
 
 use crate::support::kafka_client::{configure, connect};
@@ -24,7 +25,8 @@ fn start(nodes: u64, has_racks: bool) -> Option<(Cluster, Vec<SmallDisk>)> {
 
 /// Starts a node on a small disk for each of `racks`, in which "" stands for none.
 pub(super) fn start_with(racks: &[&str], balance_delay_ms: &str) -> Option<(Cluster, Vec<SmallDisk>)> {
-    let flags = ["--flush-interval-ms", "100", "--monitor-check-ms", "200", "--balance-delay-ms", balance_delay_ms];
+    let flags =
+        [FAILOVER, "--flush-interval-ms", "100", "--monitor-check-ms", "200", "--balance-delay-ms", balance_delay_ms];
     let mut cluster = Cluster::prepare_here(racks.len() as u64, &flags);
     let mut disks = Vec::new();
     for (id, rack) in (1..).zip(racks) {
@@ -106,6 +108,7 @@ fn a_producer_without_acknowledgements_loses_nothing_in_a_move() {
 
 /// The load also has idempotent producers, and a consumer that reads from the followers in its rack.
 #[test]
+#[ignore = "long"]
 fn transactions_compaction_and_a_queue_survive_moves_and_kills() {
     let Some((mut cluster, disks)) = start(6, true) else { return };
     for topic in ["t", "c"] {
@@ -131,6 +134,7 @@ fn transactions_compaction_and_a_queue_survive_moves_and_kills() {
 }
 
 #[test]
+#[ignore = "long"]
 fn retention_deletes_the_segments_that_moves_leave_behind() {
     let Some((mut cluster, disks)) = start(4, false) else { return };
     cluster.register("t", &["rotate=load", "segment_entries=1000"]);

@@ -1,12 +1,13 @@
 //! Every node's disk is replaced in turn, trusting only `/readyz`: no acknowledged record is lost.
 
 use walrus_testkit::cluster::Cluster;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::load::Load;
 
 /// The load includes an idempotent Kafka producer.
 fn replace_every_node(nodes: u64, replicas: &str) {
-    let mut cluster = Cluster::start(nodes);
+    let mut cluster = Cluster::start_with(nodes, &[FAILOVER]);
     // All of its records are in a segment that no write will close.
     cluster.register("idle", &["durability=synced", replicas]);
     let load = Load::start(&cluster, "idle");
@@ -29,6 +30,7 @@ fn replace_every_node(nodes: u64, replicas: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn three_nodes_are_replaced_in_turn() {
     replace_every_node(3, "replicas=3");
 }

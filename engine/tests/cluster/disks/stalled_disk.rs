@@ -7,6 +7,7 @@ use std::time::Duration;
 use walrus_faults::{DiskSize, DiskStall, Machine, ThrottledDisk, or_skip};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::under_load::UnderLoad;
 
@@ -25,7 +26,7 @@ fn writes_continue_while_each_disk_stalls_with_synced_durability() {
 }
 
 fn stall_every_disk_in_turn(durability: &str) {
-    let mut cluster = Cluster::prepare_here(3, &[]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER]);
     let machine = |id| {
         let disk = cluster.node(id).data_dir();
         std::fs::create_dir_all(&disk).expect("the mount point is created");
@@ -52,7 +53,7 @@ fn stall_every_disk_in_turn(durability: &str) {
 #[ignore = "long: waits for a slow disk"]
 fn a_node_whose_disk_works_off_a_long_queue_does_not_give_up() {
     const BUSY: u64 = 3;
-    let flags = ["--flush-interval-ms", "3600000", "--writeback-backlog-bytes", "1000000000"];
+    let flags = [FAILOVER, "--flush-interval-ms", "3600000", "--writeback-backlog-bytes", "1000000000"];
     let mut cluster = Cluster::prepare_here(3, &flags);
     // Every node needs a device of its own. On a shared one, the others would report the busy node's writes and those of
     // other tests as their own speed, and could seem to be three times as fast.
@@ -93,7 +94,7 @@ fn a_node_whose_disk_works_off_a_long_queue_does_not_give_up() {
 #[test]
 fn a_stalled_node_hands_over_a_partition_of_which_it_has_the_only_replica() {
     const SLOW: u64 = 3;
-    let mut cluster = Cluster::prepare_here(3, &[]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER]);
     std::fs::create_dir_all(cluster.node(SLOW).data_dir()).expect("the mount point is created");
     let Some(machine) = or_skip(Machine::start(&cluster.node(SLOW).data_dir(), DISK)) else { return };
     cluster.start_all_fresh();
@@ -117,7 +118,7 @@ fn a_stalled_node_hands_over_a_partition_of_which_it_has_the_only_replica() {
 #[test]
 fn a_node_that_stays_stalled_does_not_keep_the_long_lease_of_a_slow_cluster() {
     const SLOW: u64 = 3;
-    let mut cluster = Cluster::prepare_here(3, &[]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER]);
     let machine = |id| {
         std::fs::create_dir_all(cluster.node(id).data_dir()).expect("the mount point is created");
         or_skip(Machine::start(&cluster.node(id).data_dir(), DISK))

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::{BALANCER, FAILOVER};
 
 use crate::support::long_run::from_env;
 use crate::support::usage::{cpu_time, resident_mb};
@@ -23,7 +24,7 @@ const RESTART_MAX: Duration = Duration::from_secs(10);
 #[ignore = "measurement: run with `make measure NAME=many_segments`"]
 fn many_segments_cost_little_and_do_not_slow_a_rollover() {
     let (segments, topics): (u64, u64) = (from_env("SEGMENTS").unwrap_or(100_000), from_env("TOPICS").unwrap_or(1));
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER, BALANCER]);
     // The limits are never reached, but make retention inspect the partition.
     let settings = ["segment_entries=1", "retention_bytes=1000000000000", "retention_ms=604800000"];
     (0..topics).for_each(|topic| cluster.register(&format!("t{topic}"), &settings));

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use walrus_testkit::cluster::Cluster;
+use walrus_testkit::timing::{BALANCER, FAILOVER};
 
 use crate::support::long_run::from_env;
 
@@ -24,7 +25,7 @@ const ACKED_PERCENT_MIN: f64 = 95.0;
 fn a_starved_cluster_acknowledges_nearly_all_writes() {
     let duration = Duration::from_secs(from_env("STARVED_SECONDS").unwrap_or(120));
     let nice: String = from_env("NICE").unwrap_or_else(|| "12".into());
-    let cluster = Cluster::start(NODES);
+    let cluster = Cluster::start_with(NODES, &[FAILOVER, BALANCER]);
     (0..CLIENTS).for_each(|client| cluster.register(&format!("t{client}"), &[]));
     for id in cluster.ids() {
         // Linux keeps a priority per thread. New threads inherit it.

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::Request;
@@ -17,6 +17,7 @@ use walrus_testkit::cluster::{Cluster, Network, client_config};
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{idempotent_batch, produce_request};
 use walrus_testkit::history::{History, Id, Outcome, Sent, encode, now};
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::kafka_client::{self, KafkaClient};
 use crate::support::load::{Load, PACE};
@@ -62,12 +63,10 @@ impl Worker {
 
 /// Waits until every worker has made progress from now on.
 fn wait_for_progress(workers: &[Worker]) {
-    let start = Instant::now();
     let targets: Vec<u64> = workers.iter().map(|worker| worker.successes.load(Ordering::Relaxed) + PROGRESS).collect();
     for (worker, target) in workers.iter().zip(targets) {
         let what = format!("the {} makes progress", worker.name);
         eventually(&what, || (worker.successes.load(Ordering::Relaxed) >= target).then_some(()));
-        println!("{what} within {:?}", start.elapsed());
     }
 }
 
@@ -98,7 +97,7 @@ fn kafka_workers(cluster: &Cluster, topic: &str, victim: u64) -> [Worker; 3] {
 #[test]
 fn clients_of_an_isolated_node_move_to_the_majority() {
     let Some(network) = Network::build(3) else { return };
-    let mut cluster = Cluster::start_on(&network, 3, &[]);
+    let mut cluster = Cluster::start_on(&network, 3, &[FAILOVER]);
     cluster.register("t", &["rotate=load"]);
     let load = Load::start(&cluster, "t");
     // The first call creates the groups' internal topic, which may take long enough for leaders to move.
@@ -143,7 +142,7 @@ fn assert_reset<R: Request>(address: &str, request: &R, version: i16) {
 
 #[test]
 fn an_isolated_node_ends_an_established_connection_with_a_close_that_tcp_retransmits() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     let mut stream = kafka_client::connect(&cluster.node(1).client_address()).expect("connects");
     for _ in 0..2 {
         kafka_client::call(&mut stream, &kafka::MetadataRequest::default(), 8).expect("Metadata is answered");
@@ -154,7 +153,7 @@ fn an_isolated_node_ends_an_established_connection_with_a_close_that_tcp_retrans
 
 #[test]
 fn a_node_without_a_majority_serves_only_committed_records_and_its_own_status() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let survivor = cluster.leader(1, "t");
     let mut client = cluster.client(survivor);

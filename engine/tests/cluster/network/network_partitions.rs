@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::Value;
 use walrus_testkit::cluster::{Cluster, Network};
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::under_load::UnderLoad;
 use crate::support::verdict::wait_for_verdict;
@@ -15,7 +16,7 @@ const CUT_FOR: Duration = Duration::from_secs(4);
 #[test]
 fn an_isolated_leader_is_replaced_without_loss() {
     let Some(network) = Network::build(3) else { return };
-    let mut under_load = UnderLoad::start(Cluster::start_on(&network, 3, &[]), &[]);
+    let mut under_load = UnderLoad::start(Cluster::start_on(&network, 3, &[FAILOVER]), &[]);
     let leader = under_load.leader();
     network.isolate(leader);
     under_load.wait_for_progress_without(leader);
@@ -27,7 +28,7 @@ fn an_isolated_leader_is_replaced_without_loss() {
 #[test]
 fn a_voter_that_was_cut_off_returns_in_the_term_in_which_it_left() {
     let Some(network) = Network::build(3) else { return };
-    let cluster = Cluster::start_on(&network, 3, &[]);
+    let cluster = Cluster::start_on(&network, 3, &[FAILOVER]);
     let voter = cluster.other_than(&[cluster.raft_leader()]);
     let metrics = || cluster.node(voter).metrics().unwrap_or_default();
     network.isolate(voter);
@@ -44,7 +45,7 @@ fn a_voter_that_was_cut_off_returns_in_the_term_in_which_it_left() {
 #[test]
 fn one_end_of_a_broken_link_is_excluded_until_the_link_works() {
     let Some(network) = Network::build(3) else { return };
-    let mut cluster = Cluster::prepare_on(&network, 3, &[]);
+    let mut cluster = Cluster::prepare_on(&network, 3, &[FAILOVER]);
     cluster.set_secure(false);
     cluster.start_all_fresh();
     let controller = cluster.raft_leader();
@@ -91,7 +92,7 @@ fn isolating_all_nodes_loses_nothing() {
 /// Applies `cut` to a three-node cluster under load for each item of `turns`, and heals the network after each.
 fn cut_in_turn<T>(settings: &[&str], turns: impl IntoIterator<Item = T>, cut: impl Fn(&Network, T)) {
     let Some(network) = Network::build(3) else { return };
-    let mut under_load = UnderLoad::start(Cluster::start_on(&network, 3, &[]), settings);
+    let mut under_load = UnderLoad::start(Cluster::start_on(&network, 3, &[FAILOVER]), settings);
     under_load.in_turn(turns, |_, turn| {
         cut(&network, turn);
         std::thread::sleep(CUT_FOR);

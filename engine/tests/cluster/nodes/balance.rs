@@ -7,6 +7,7 @@ use serde_json::Value;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_request, call};
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::kafka_client::{KafkaClient, configure, connect};
 use crate::support::load::Load;
@@ -65,6 +66,7 @@ fn leaders_even_out_after_a_restart_and_a_join_without_failing_a_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_node_receives_its_share_of_the_sealed_segments() {
     let cluster = three_of_four(&FAST);
     // With one replica, a move that dropped the old replica too early would lose records.
@@ -98,7 +100,7 @@ fn a_new_node_receives_its_share_of_the_sealed_segments() {
 #[test]
 fn six_nodes_in_three_racks_survive_the_loss_of_a_rack_under_load() {
     let rack_of = |id: u64| id.div_ceil(2);
-    let mut cluster = Cluster::prepare_here(6, &FAST);
+    let mut cluster = Cluster::prepare_here(6, &[FAILOVER, FAST[0], FAST[1]]);
     for id in cluster.ids() {
         cluster.node_mut(id).flags.extend(["--rack".to_owned(), format!("rack-{}", rack_of(id))]);
     }
@@ -136,7 +138,8 @@ fn six_nodes_in_three_racks_survive_the_loss_of_a_rack_under_load() {
 fn leaders_leave_their_preferred_rack_only_for_a_failure() {
     const RACKS: &str = "walrus.leader.racks";
     let rack_of = |id: u64| ["a", "b", "c"][(id as usize - 1) / 2];
-    let mut cluster = Cluster::prepare_here(6, &[FAST[0], FAST[1], "--topic-default", "walrus.leader.racks=a"]);
+    let mut cluster =
+        Cluster::prepare_here(6, &[FAILOVER, FAST[0], FAST[1], "--topic-default", "walrus.leader.racks=a"]);
     for id in cluster.ids() {
         cluster.node_mut(id).flags.push(format!("--rack={}", rack_of(id)));
     }

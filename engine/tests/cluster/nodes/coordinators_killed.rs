@@ -2,12 +2,13 @@
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::kafka_client::KafkaClient;
 
 #[test]
 fn groups_survive_as_many_failures_as_the_cluster() {
-    let mut cluster = Cluster::start(5);
+    let mut cluster = Cluster::start_with(5, &[FAILOVER]);
     cluster.register("t", &[]);
     let commit_all = |cluster: &Cluster| {
         // These groups cover the internal partitions of all five leaders.

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::history::{Outcome, now};
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::load::Load;
 
 #[test]
 fn nothing_is_acknowledged_while_both_followers_are_down() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let load = Load::start(&cluster, "t");
     load.wait_acked(2_000);

@@ -3,12 +3,13 @@
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::history::History;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::load::Load;
 
 #[test]
 fn killing_all_nodes_under_load_loses_nothing() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &["segment_entries=1500"]);
     let load = Load::start(&cluster, "t");
     load.wait_acked(4_000);

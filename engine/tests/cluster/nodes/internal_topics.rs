@@ -6,6 +6,7 @@ use kafka_protocol::messages::{FindCoordinatorRequest, MetadataRequest};
 use serde_json::Value;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::kafka_client::{KafkaClient, call, connect};
 
@@ -14,7 +15,7 @@ const GROUPS: usize = 32;
 
 #[test]
 fn five_replicas_keep_every_committed_offset_through_two_failures() {
-    let mut cluster = Cluster::start_open(6, &[]);
+    let mut cluster = Cluster::start_open(6, &[FAILOVER]);
     cluster.register("t", &[]);
     commit_all(&cluster, 1);
     eventually("the transaction log is created", || {

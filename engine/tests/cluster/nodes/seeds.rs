@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 /// Starts a node, and waits until it logs that it waits for `reason`.
 fn start_waiting(cluster: &mut Cluster, id: u64, reason: &str) {
@@ -14,7 +15,7 @@ fn start_waiting(cluster: &mut Cluster, id: u64, reason: &str) {
 
 #[test]
 fn one_seed_list_founds_one_cluster_and_finds_it_again_after_a_disk_loss() {
-    let mut cluster = Cluster::prepare_here(4, &[]);
+    let mut cluster = Cluster::prepare_here(4, &[FAILOVER]);
     cluster.set_seeds(&[3, 1, 2]);
     for id in [4, 2, 1] {
         start_waiting(&mut cluster, id, "only when all seeds are reachable");
@@ -41,7 +42,7 @@ fn one_seed_list_founds_one_cluster_and_finds_it_again_after_a_disk_loss() {
 
 #[test]
 fn a_majority_of_empty_seeds_founds_no_cluster() {
-    let mut cluster = Cluster::prepare_here(3, &[]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER]);
     cluster.set_seeds(&[1, 2, 3]);
     (1..=3).for_each(|id| cluster.node_mut(id).start(&[]));
     cluster.wait_healthy();

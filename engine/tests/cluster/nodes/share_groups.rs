@@ -7,6 +7,7 @@ use walrus_client::ErrorCode;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::idempotent_batch;
 use walrus_testkit::queue::{Action, Actions, Member, Place, Queue};
+use walrus_testkit::timing::FAILOVER;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::environment::{Blocking, block_on};
@@ -41,7 +42,7 @@ fn acknowledge(member: &mut Member<Blocking>, actions: &[(u64, Action)]) {
 
 /// `choose_victim` receives the leader and the coordinator, which are different nodes.
 fn locks_and_counts_survive(choose_victim: fn(u64, u64) -> u64) {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     let coordinator =
         eventually("the group has a coordinator", || KafkaClient::new(cluster.addresses(), "").coordinator(GROUP));
     let topic = cluster.register_led_by(&[], |leader| leader != coordinator);
@@ -95,7 +96,7 @@ fn a_leader_that_is_stopped_releases_the_records_of_its_workers() {
 
 #[test]
 fn take_fails_instead_of_reporting_an_empty_queue_while_a_partition_has_no_leader() {
-    let mut cluster = Cluster::start_with(3, &["--request-timeout-ms", "3000"]);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER, "--request-timeout-ms", "3000"]);
     cluster.register("jobs", &["replicas=1"]);
     let leader = cluster.leader(1, "jobs");
     let mut client = cluster.client(cluster.other_than(&[leader]));
@@ -109,8 +110,9 @@ fn take_fails_instead_of_reporting_an_empty_queue_while_a_partition_has_no_leade
 }
 
 #[test]
+#[ignore = "long"]
 fn a_share_group_loses_no_record_while_nodes_are_killed() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("rotating", &["segment_entries=50"]);
     cluster.register("pair", &["partitions=2", "segment_entries=200", "durability=synced"]);
     let load = TransactionalLoad::start(&cluster, &["rotating", "pair", "pair/1"], &[]).with_share_group(GROUP);

@@ -2,6 +2,7 @@
 //! one of their topics is compacted.
 
 use walrus_testkit::cluster::Cluster;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::transactional_load::TransactionalLoad;
 
@@ -11,7 +12,7 @@ const PROGRESS: usize = 20;
 
 #[test]
 fn transactions_stay_atomic_while_nodes_are_killed() {
-    let mut cluster = Cluster::start_with(3, &["--monitor-check-ms", "300"]);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER, "--monitor-check-ms", "300"]);
     cluster.register("rotating", &["segment_entries=50"]);
     cluster.register("pair", &["partitions=2", "segment_entries=200", "durability=synced"]);
     cluster.register("compacted", &["segment_entries=30"]);

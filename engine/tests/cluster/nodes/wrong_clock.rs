@@ -5,6 +5,7 @@ use std::time::Duration;
 use walrus_faults::DiskSize;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 const DISK: DiskSize = DiskSize::bytes(256 << 20);
 /// Longer than the retention of both records and groups.
@@ -16,7 +17,7 @@ const MOMENT: Duration = Duration::from_secs(1);
 
 #[test]
 fn a_brief_clock_jump_expires_neither_records_nor_cursors() {
-    let mut cluster = Cluster::prepare_here(1, &["--monitor-check-ms", CHECK_INTERVAL_MS]);
+    let mut cluster = Cluster::prepare_here(1, &[FAILOVER, "--monitor-check-ms", CHECK_INTERVAL_MS]);
     if !cluster.node_mut(1).put_on_machine(DISK) {
         return;
     }

@@ -12,6 +12,7 @@ use walrus_common::types::Durability;
 use walrus_faults::DiskCache;
 use walrus_testkit::cluster::{Cluster, client_config, is_transient};
 use walrus_testkit::eventually;
+use walrus_testkit::timing::{BALANCER, FAILOVER};
 
 use super::run::{DISK, Report, SURELY_FLUSHED};
 use crate::support::load::{CONNECT_TIMEOUT, PACE};
@@ -35,7 +36,8 @@ struct Topic {
 
 /// Cuts the power of all `nodes` that many times. Returns `None` if the process lacks the required privileges.
 pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
-    let mut cluster = Cluster::prepare_here(nodes, &["--flush-interval-ms", "500", "--monitor-check-ms", "500"]);
+    let mut cluster =
+        Cluster::prepare_here(nodes, &[FAILOVER, BALANCER, "--flush-interval-ms", "500", "--monitor-check-ms", "500"]);
     let ids = cluster.ids();
     if !ids.iter().all(|id| cluster.node_mut(*id).put_on_machine(DISK)) {
         return None;

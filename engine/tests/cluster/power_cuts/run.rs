@@ -6,6 +6,7 @@ use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::history::History;
+use walrus_testkit::timing::{BALANCER, FAILOVER};
 
 use super::plan::{Cut, Moment, Plan, Target};
 use crate::support::load::Load;
@@ -54,8 +55,10 @@ impl Report {
 /// Executes `plan`. Returns `None` if the process lacks the required privileges.
 pub fn run(plan: &Plan) -> Option<Report> {
     let flush_interval = plan.flush_interval_ms.to_string();
-    let mut cluster =
-        Cluster::prepare_here(plan.nodes, &["--flush-interval-ms", &flush_interval, "--monitor-check-ms", "500"]);
+    let mut cluster = Cluster::prepare_here(
+        plan.nodes,
+        &[FAILOVER, BALANCER, "--flush-interval-ms", &flush_interval, "--monitor-check-ms", "500"],
+    );
     for id in cluster.ids() {
         if !cluster.node_mut(id).put_on_machine(DISK) {
             return None;

@@ -8,6 +8,7 @@ use walrus_faults::DiskCache;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::text::RawClient;
+use walrus_testkit::timing::{BALANCER, FAILOVER};
 
 use super::run::{DISK, Report, SURELY_FLUSHED};
 use crate::support::rng::Rng;
@@ -32,7 +33,10 @@ struct Partition {
 
 /// Cuts the power of all `nodes` that many times. Returns `None` if the process lacks the required privileges.
 pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
-    let mut cluster = Cluster::prepare_here(nodes, &["--flush-interval-ms", &FLUSH_INTERVAL.as_millis().to_string()]);
+    let mut cluster = Cluster::prepare_here(
+        nodes,
+        &[FAILOVER, BALANCER, "--flush-interval-ms", &FLUSH_INTERVAL.as_millis().to_string()],
+    );
     let ids = cluster.ids();
     if !ids.iter().all(|id| cluster.node_mut(*id).put_on_machine(DISK)) {
         return None;

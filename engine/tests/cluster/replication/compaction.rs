@@ -5,6 +5,7 @@ use std::time::Duration;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::keyed::{Row, Table, read_rows};
+use walrus_testkit::timing::FAILOVER;
 
 use super::settings::set;
 use super::support::{get_all, spawn, start};
@@ -56,8 +57,9 @@ fn a_node_without_a_replica_reads_past_removed_offsets() {
 }
 
 #[test]
+#[ignore = "long"]
 fn rotating_and_killed_leaders_lose_no_key() {
-    let mut cluster = start(3, &["--monitor-check-ms", "100", "--compaction-bytes-per-second", "4MB"]);
+    let mut cluster = start(3, &[FAILOVER, "--monitor-check-ms", "100", "--compaction-bytes-per-second", "4MB"]);
     cluster.register("t", &["rotate=always", "segment_bytes=300000"]);
     let (mut table, mut client) = (Table::default(), KafkaClient::new(cluster.addresses(), "t"));
     write(&mut table, &mut client, 60);

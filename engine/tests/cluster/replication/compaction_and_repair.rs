@@ -9,6 +9,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::keyed::keyed_batch;
+use walrus_testkit::timing::FAILOVER;
 
 use super::settings::set;
 use crate::support::kafka_client::KafkaClient;
@@ -16,7 +17,8 @@ use crate::support::kafka_client::KafkaClient;
 const VALUE_BYTES: usize = 100_000;
 /// Number of keys that almost fill a segment. Copying it takes three seconds.
 const KEYS: u64 = 30;
-const FLAGS: [&str; 8] = [
+const FLAGS: [&str; 9] = [
+    FAILOVER,
     "--monitor-check-ms",
     "50",
     "--repair-bytes-per-second",
@@ -75,6 +77,7 @@ fn a_replaced_disk_is_filled() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_is_decommissioned() {
     under_compaction(4, 3, KEYS, |cluster| {
         cluster.start_node(4);

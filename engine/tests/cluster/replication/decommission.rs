@@ -4,6 +4,7 @@ use walrus_client::protocol::ErrorCode;
 use walrus_client::{Client, ClientError};
 use walrus_common::types::NodeId;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::{AckLog, read_all, spawn, start};
 
@@ -17,7 +18,7 @@ fn members_are(client: &mut Client, voters: &[u64]) -> bool {
 
 #[test]
 fn decommissioning_keeps_writes_available_and_segments_fully_replicated() {
-    let mut cluster = start(4, &["--max-segment-entries", "10"]);
+    let mut cluster = start(4, &[FAILOVER, "--max-segment-entries", "10"]);
     cluster.register("t", &[]);
     let mut ack_log = AckLog::default();
     let mut client = cluster.client(1);
@@ -45,6 +46,7 @@ fn decommissioning_keeps_writes_available_and_segments_fully_replicated() {
 
 /// Repair waits while the departing node is removed from the replica sets, so that must not take a commit per segment.
 #[test]
+#[ignore = "long"]
 fn the_segments_of_a_departing_node_share_raft_entries() {
     const SEGMENTS: u64 = 200;
     let cluster = start(3, &["--max-segment-entries", "1"]);
@@ -81,7 +83,7 @@ fn a_decommissioned_node_is_no_longer_contacted() {
 /// One of three replicas is incomplete because its node was down. The other two must be kept until it is repaired.
 #[test]
 fn decommissioning_waits_until_the_other_replicas_are_complete() {
-    let mut cluster = start(3, &["--max-segment-entries", "10"]);
+    let mut cluster = start(3, &[FAILOVER, "--max-segment-entries", "10"]);
     cluster.register("t", &[]);
     let mut ack_log = AckLog::default();
     let mut client = cluster.client(1);

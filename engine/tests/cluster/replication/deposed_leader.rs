@@ -7,6 +7,7 @@ use walrus_peer::service::Purpose;
 use walrus_store::SegmentSpec;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use super::peer::{Peer, last_at};
 use super::support::{spawn, start};
@@ -20,7 +21,7 @@ fn disk_id(cluster: &Cluster, node: u64) -> String {
 
 #[test]
 fn a_follower_accepts_nothing_until_its_metadata_has_caught_up() {
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &[FAILOVER]);
     cluster.register("t", &[]);
     eventually("node 3 has a replica", || cluster.state(3, "t")["phase"] == "open");
     let at = last_at(&cluster, 3, "t");

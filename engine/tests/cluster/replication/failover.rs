@@ -1,14 +1,13 @@
 //! Leader failover: the segment is sealed at the correct length, and another node continues the partition.
 
-use std::time::{Duration, Instant};
-
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::{AckLog, get_all, read_all, spawn, start};
 
 #[test]
 fn acknowledged_records_survive_the_death_of_the_leader() {
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let other = cluster.running().into_iter().find(|node| *node != leader).unwrap();
@@ -18,14 +17,12 @@ fn acknowledged_records_survive_the_death_of_the_leader() {
         assert!(ack_log.put(&mut client, "t", format!("before {index}").as_bytes()));
     }
     cluster.node_mut(leader).kill();
-    let killed = Instant::now();
     let mut client = cluster.client(other);
     let mut index = 0;
-    while !ack_log.put(&mut client, "t", format!("after {index}").as_bytes()) {
+    eventually("writes resume", || {
         index += 1;
-        assert!(killed.elapsed() < Duration::from_secs(20), "writes did not resume");
-    }
-    println!("writes resumed after {:?}", killed.elapsed());
+        ack_log.put(&mut client, "t", format!("after {index}").as_bytes())
+    });
     for node in cluster.running() {
         ack_log.check(&read_all(&cluster, node, "t"));
     }
@@ -37,7 +34,7 @@ fn acknowledged_records_survive_the_death_of_the_leader() {
 /// The write quorum needs both replicas, and there is no third node to take over.
 #[test]
 fn a_two_node_cluster_recovers_after_its_leader_restarts() {
-    let mut cluster = start(2, &[]);
+    let mut cluster = start(2, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let (mut ack_log, mut client) = (AckLog::default(), cluster.client(leader));
@@ -54,7 +51,7 @@ fn a_two_node_cluster_recovers_after_its_leader_restarts() {
 
 #[test]
 fn repeated_leader_failures_lose_nothing() {
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let mut ack_log = AckLog::default();
     for round in 0..4 {
@@ -90,7 +87,7 @@ fn repeated_leader_failures_lose_nothing() {
 
 #[test]
 fn a_full_stop_and_start_loses_nothing() {
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &[FAILOVER]);
     let topics = ["a", "b", "c"];
     let mut ack_log = vec![AckLog::default(); topics.len()];
     for (topic, ack_log) in topics.iter().zip(&mut ack_log) {

@@ -1,12 +1,13 @@
 //! Followers fail and return.
 
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::{AckLog, read_all, spawn, start};
 
 #[test]
 fn a_failed_follower_blocks_no_writes_and_catches_up() {
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let follower = cluster.running().into_iter().find(|node| *node != leader).unwrap();
@@ -33,7 +34,7 @@ fn a_failed_follower_blocks_no_writes_and_catches_up() {
 /// With `acks=all`, a write can succeed during the pause only in a new segment whose replica set excludes the follower.
 #[test]
 fn acks_all_removes_a_paused_follower_from_the_replica_set() {
-    let cluster = start(3, &[]);
+    let cluster = start(3, &[FAILOVER]);
     cluster.register("t", &["acks=all"]);
     let mut ack_log = AckLog::default();
     let set = |asked: u64| -> Vec<u64> {

@@ -5,7 +5,6 @@
 
 use std::io::Write;
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 use walrus_common::types::{Epoch, PartitionId, SegmentUid};
 use walrus_metadata::state::SegmentAt;
@@ -84,10 +83,9 @@ fn a_forwarded_long_poll_does_not_delay_shutdown() {
         others += second - first;
         bytes_in() == others + 4 + body.len() as u64
     });
-    let started = Instant::now();
     cluster.node_mut(node).stop();
-    // Waiting for the long poll would take five seconds. One second is the grace period for recently active clients.
-    assert!(started.elapsed() < Duration::from_secs(4), "it took {:?}", started.elapsed());
+    let log = cluster.node(node).log();
+    assert!(!log.contains("timed out sending the last replies"), "{log}");
 }
 
 /// The forwarding node reserves memory for the reply before the leader moves the cursor.

@@ -1,10 +1,10 @@
 //! Leadership moves away from a node that shuts down or is paused.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use walrus_testkit::cluster::client_config;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::{AckLog, read_all, spawn, start};
 
@@ -22,17 +22,13 @@ fn a_rolling_restart_fails_no_request_of_clients_on_the_other_nodes() {
             let producer = scope.spawn(|| {
                 let mut client = walrus_client::Client::with_config(client_config(&address)).unwrap();
                 let mut ack_log = AckLog::default();
-                let mut longest = Duration::ZERO;
                 for index in 0.. {
-                    let began = Instant::now();
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
                     let topic = ["a", "b", "c", "d", "e", "f"][index % 6];
                     ack_log.put(&mut client, topic, format!("{node} {index}").as_bytes());
-                    longest = longest.max(began.elapsed());
                 }
-                println!("while node {node} was restarted, the longest wait was {longest:?}");
                 ack_log
             });
             cluster.node_mut(node).stop();
@@ -53,7 +49,7 @@ fn a_rolling_restart_fails_no_request_of_clients_on_the_other_nodes() {
 
 #[test]
 fn a_paused_leader_acknowledges_nothing_that_is_lost() {
-    let cluster = start(3, &[]);
+    let cluster = start(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let other = cluster.running().into_iter().find(|node| *node != leader).unwrap();
@@ -63,13 +59,12 @@ fn a_paused_leader_acknowledges_nothing_that_is_lost() {
         assert!(ack_log.put(&mut at_leader, "t", format!("before {index}").as_bytes()));
     }
     cluster.node(leader).pause();
-    let paused = Instant::now();
     let mut client = cluster.client(other);
     let mut index = 0;
-    while !ack_log.put(&mut client, "t", format!("meanwhile {index}").as_bytes()) {
+    eventually("another node takes over", || {
         index += 1;
-        assert!(paused.elapsed() < Duration::from_secs(20), "no other node took over");
-    }
+        ack_log.put(&mut client, "t", format!("meanwhile {index}").as_bytes())
+    });
     cluster.node(leader).resume();
     // The deposed leader must forward these writes instead of storing them.
     for index in 0..100 {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use walrus_faults::DiskSize;
 use walrus_testkit::cluster::{Cluster, Network};
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::start;
 
@@ -101,7 +102,7 @@ fn a_write_that_fails_halfway_on_the_leader_does_not_reach_its_followers() {
 #[test]
 fn a_follower_rejects_batches_that_are_zeroed_on_their_way_and_gets_them_again() {
     // With TLS, the leader sends copies.
-    let cluster = Cluster::start_open(3, &[]);
+    let cluster = Cluster::start_open(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let follower = cluster.other_than(&[leader]);
@@ -135,7 +136,7 @@ fn a_follower_rejects_batches_that_are_zeroed_on_their_way_and_gets_them_again()
 #[test]
 fn the_batches_that_a_deposed_leader_discards_reach_no_follower() {
     let Some(network) = Network::build(3) else { return };
-    let cluster = Cluster::start_on(&network, 3, &[]);
+    let cluster = Cluster::start_on(&network, 3, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let follower = cluster.other_than(&[leader]);
@@ -168,7 +169,7 @@ fn the_batches_that_a_deposed_leader_discards_reach_no_follower() {
 fn a_follower_that_pauses_while_files_are_reused_gets_no_foreign_bytes() {
     const SEGMENT_BYTES: usize = 17 << 20;
     const SEGMENT_RECORDS: usize = SEGMENT_BYTES / RECORD_BYTES;
-    let mut cluster = Cluster::prepare_here(3, &["--flush-interval-ms", "200", "--monitor-check-ms", "100"]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER, "--flush-interval-ms", "200", "--monitor-check-ms", "100"]);
     if !(1..=3).all(|node| cluster.node_mut(node).put_on_machine(DiskSize::bytes(1 << 30))) {
         return;
     }

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::idempotent_batch;
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::{AckLog, read_all, spawn, start};
 use crate::support::kafka_client::KafkaClient;
@@ -15,7 +16,7 @@ fn segment_files(cluster: &Cluster, node: u64) -> Vec<std::path::PathBuf> {
 
 #[test]
 fn a_restarted_node_fetches_the_segments_that_were_sealed_while_it_was_down() {
-    let mut cluster = start(3, &["--max-segment-entries", "10"]);
+    let mut cluster = start(3, &[FAILOVER, "--max-segment-entries", "10"]);
     cluster.register("t", &[]);
     let away = 3;
     cluster.node_mut(away).kill();
@@ -57,7 +58,7 @@ fn a_corrupt_replica_is_repaired_without_errors_for_readers() {
 
 #[test]
 fn records_whose_only_replica_was_lost_become_a_reported_gap() {
-    let mut cluster = start(3, &["--max-segment-entries", "10"]);
+    let mut cluster = start(3, &[FAILOVER, "--max-segment-entries", "10"]);
     cluster.register("t", &["replicas=1"]);
     let mut client = cluster.client(1);
     (0..30).for_each(|index| client.put("t", format!("record {index}").as_bytes()).unwrap());
@@ -106,8 +107,9 @@ fn a_large_corrupt_range_is_repaired_completely() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_record_of_50_mb_is_replicated_repaired_and_fetched() {
-    let mut cluster = start(3, &["--max-frame-bytes=50MB", "--max-segment-bytes=1MB"]);
+    let mut cluster = start(3, &[FAILOVER, "--max-frame-bytes=50MB", "--max-segment-bytes=1MB"]);
     cluster.register("t", &["rotate=load"]);
     let value = vec![b'x'; 49_999_000];
     let large = idempotent_batch(&[&value], (7, 0, 0));
@@ -131,7 +133,7 @@ fn a_record_of_50_mb_is_replicated_repaired_and_fetched() {
 #[cfg(target_os = "linux")]
 fn a_large_segment_is_copied_from_the_replica_in_the_same_rack() {
     const RECORDS: usize = 60;
-    let mut cluster = Cluster::prepare_here(3, &["--max-segment-entries", "60", "--balance-delay-ms", "1h"]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER, "--max-segment-entries", "60"]);
     for (node, rack) in [(1, "far"), (2, "near"), (3, "near")] {
         cluster.node_mut(node).flags.extend(["--rack".to_owned(), rack.to_owned()]);
     }

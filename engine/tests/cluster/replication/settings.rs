@@ -6,6 +6,7 @@ use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_defaults_request, alter_request, batch, idempotent_batch, produce_request};
 use walrus_testkit::text::{RawClient, frame};
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::{read_all, spawn, start};
 use crate::support::kafka_client::{call, connect};
@@ -37,7 +38,7 @@ fn store(cluster: &Cluster, through: u64, batch: &Bytes) {
 
 #[test]
 fn no_write_is_acknowledged_by_fewer_than_min_insync_replicas() {
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &[FAILOVER]);
     cluster.register("t", &["rotate=load"]);
     let idempotent = |sequence: i32| idempotent_batch(&[sequence.to_string()], (7, 0, sequence));
     store(&cluster, 1, &idempotent(0));

@@ -1,10 +1,10 @@
 //! Starts the clusters of these scenarios, and records and verifies what was written.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use walrus_client::{Client, ClientError};
-use walrus_testkit::WAIT_TIMEOUT;
 use walrus_testkit::cluster::Cluster;
+use walrus_testkit::poll_until_timeout;
 
 /// Starts `count` nodes at the same time and waits until they form a healthy cluster.
 pub fn start(count: u64, flags: &[&str]) -> Cluster {
@@ -71,18 +71,25 @@ impl AckLog {
 pub fn read_all(cluster: &Cluster, node: u64, topic: &str) -> Vec<Vec<u8>> {
     let mut client = cluster.client(node);
     let mut records = Vec::new();
-    let deadline = Instant::now() + WAIT_TIMEOUT;
     let mut offset = 0;
-    loop {
-        match client.fetch(topic, offset, 10_000, 1 << 20, Duration::ZERO) {
-            Ok(fetched) if fetched.records.is_empty() => return records,
-            Ok(fetched) => {
-                records.extend(fetched.records.iter().map(<[u8]>::to_vec));
-                offset = fetched.next_offset;
+    let mut last_error = None;
+    let complete = poll_until_timeout(|| {
+        loop {
+            match client.fetch(topic, offset, 10_000, 1 << 20, Duration::ZERO) {
+                Ok(fetched) if fetched.records.is_empty() => return true,
+                Ok(fetched) => {
+                    records.extend(fetched.records.iter().map(<[u8]>::to_vec));
+                    offset = fetched.next_offset;
+                }
+                Err(error) => {
+                    last_error = Some(error);
+                    return false;
+                }
             }
-            Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
-    }
+    });
+    assert!(complete.is_some(), "{last_error:?}");
+    records
 }
 
 /// Reads with a cursor through `node` until the end of the topic.

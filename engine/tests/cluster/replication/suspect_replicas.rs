@@ -6,6 +6,7 @@ use walrus_common::types::NodeId;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::process::segment_files;
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::{AckLog, read_all, spawn, start};
 
@@ -24,7 +25,7 @@ fn lose_tail(cluster: &Cluster, node: u64) {
 }
 
 fn cluster_with_records(ack_log: &mut AckLog) -> Cluster {
-    let cluster = start(3, &["--flush-interval-ms", "3600000"]);
+    let cluster = start(3, &[FAILOVER, "--flush-interval-ms", "3600000"]);
     cluster.register("t", &[]);
     let mut client = cluster.client(2);
     for index in 0..500 {

@@ -4,6 +4,7 @@ use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::alter_broker_request;
 use walrus_testkit::process::segment_files;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::kafka_client::{call, connect};
 use crate::support::load::Load;
@@ -25,7 +26,7 @@ fn throttle(cluster: &Cluster, id: &str, name: &str, rate: Option<&str>) {
 }
 
 fn with_sealed_segments() -> Cluster {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("old", &["segment_entries=10"]);
     for _ in 0..SEGMENTS {
         eventually("a segment is filled", || cluster.client(1).append("old", [RECORD; 10]).ok());
@@ -80,7 +81,7 @@ fn repair_reads_from_the_replica_that_is_not_throttled() {
 
 #[test]
 fn a_partition_fails_over_while_all_copying_is_paused() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &[]);
     throttle(&cluster, "", LEADER, Some("0"));
     throttle(&cluster, "", FOLLOWER, Some("0"));

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use super::support::{AckLog, read_all, start};
 
@@ -29,7 +30,7 @@ fn put(cluster: &Cluster, ack_log: &mut AckLog, through: u64, count: usize, byte
 #[test]
 fn recovery_waits_for_a_replica_that_is_temporarily_unreadable() {
     let mut ack_log = AckLog::default();
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
@@ -60,7 +61,7 @@ fn recovery_waits_for_a_replica_that_is_temporarily_unreadable() {
 #[test]
 fn a_follower_catches_up_once_the_leaders_file_is_readable_again() {
     let mut ack_log = AckLog::default();
-    let cluster = start(3, &[]);
+    let cluster = start(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let lagging = if leader == 3 { 2 } else { 3 };

@@ -9,6 +9,7 @@ use walrus_security::tls::{CA_FILE, ClientTls, KeyPairPaths, NODE_CERTIFICATE_FI
 use walrus_testkit::cluster::{Cluster, Node};
 use walrus_testkit::runbook::tool;
 use walrus_testkit::secure::SecurityFiles;
+use walrus_testkit::timing::FAILOVER;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use super::{cluster_status, wait_logged};
@@ -89,7 +90,7 @@ fn the_cluster_status_names_an_expired_certificate() {
     let mut not_after = SystemTime::now();
     eventually("the status names the certificate", || {
         // A node loads only a valid certificate, and a slow one may miss this one.
-        if not_after.elapsed().is_ok() && !cluster.node(2).log().contains("expires soon") {
+        if SystemTime::now() >= not_after && !cluster.node(2).log().contains("expires soon") {
             not_after = SystemTime::now() + Duration::from_secs(4);
             let issued = cluster.security().authority.issue_node("brief", &[], valid_for(1).start..not_after);
             issued.and_then(|issued| issued.write(&paths)).expect("is issued");
@@ -101,7 +102,7 @@ fn the_cluster_status_names_an_expired_certificate() {
 
 #[test]
 fn force_new_cluster_notices_a_running_node_in_secure_mode() {
-    let mut cluster = Cluster::start_secure(2, &[]);
+    let mut cluster = Cluster::start_secure(2, &[FAILOVER]);
     cluster.node_mut(2).kill();
     let (dir, security) = (cluster.node(2).data_dir(), cluster.node(2).security_dir.clone().expect("is secure"));
     assert!(tool(&["force-new-cluster", "--yes"], &dir).with_code(1).stderr.contains("may be running"));
@@ -112,7 +113,7 @@ fn force_new_cluster_notices_a_running_node_in_secure_mode() {
 #[test]
 fn the_ca_is_replaced_under_load_without_a_restart() {
     // Clients trust only the old CA, so the listeners keep a certificate of their own.
-    let mut cluster = Cluster::prepare_here(3, &[]);
+    let mut cluster = Cluster::prepare_here(3, &[FAILOVER]);
     cluster.set_secure(true);
     for id in cluster.ids() {
         let dir = cluster.security().node_dir(10 + id, &cluster.node(id).host);

@@ -11,6 +11,7 @@ use walrus_testkit::cluster::{Cluster, Node, allow_all};
 use walrus_testkit::eventually;
 use walrus_testkit::secure::SecurityFiles;
 use walrus_testkit::text::RawClient;
+use walrus_testkit::timing::FAILOVER;
 
 use super::{cluster_status, wait_logged};
 use crate::support::hello::Hello;
@@ -55,6 +56,7 @@ fn creates_user(node: &Node) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn security_is_turned_on_under_load_and_the_cluster_says_that_it_is_open_until_then() {
     let files = SecurityFiles::generate();
     let mut load = UnderLoad::start(Cluster::start_open(3, &[]), &[]);
@@ -87,7 +89,7 @@ fn security_is_turned_on_under_load_and_the_cluster_says_that_it_is_open_until_t
 #[test]
 fn a_node_cannot_open_the_cluster_again_even_with_an_empty_disk() {
     let files = SecurityFiles::generate();
-    let mut cluster = Cluster::start_open(3, &[]);
+    let mut cluster = Cluster::start_open(3, &[FAILOVER]);
     let reports = |node: &Node, value: bool| node.metrics().is_some_and(|it| it["walrus"]["half_open"] == value);
     for is_half_open in [true, false] {
         for id in 1..=3 {

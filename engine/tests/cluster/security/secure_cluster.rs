@@ -9,6 +9,7 @@ use walrus_common::types::TopicSettings;
 use walrus_security::{Password, Scram};
 use walrus_testkit::cluster::{Cluster, allow_all, client_config};
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::under_load::UnderLoad;
 
@@ -32,7 +33,7 @@ fn create_alice(cluster: &Cluster) {
 
 #[test]
 fn failovers_and_repairs_over_tls_lose_nothing() {
-    let mut under_load = UnderLoad::start(Cluster::start_secure(3, &[]), &["segment_entries=2000"]);
+    let mut under_load = UnderLoad::start(Cluster::start_secure(3, &[FAILOVER]), &["segment_entries=2000"]);
     under_load.kill_and_restart(under_load.leader());
     under_load.wait_for_recovery();
     under_load.cluster.wait_fully_replicated(1);
@@ -43,7 +44,7 @@ fn failovers_and_repairs_over_tls_lose_nothing() {
 
 #[test]
 fn a_paused_follower_catches_up_over_tls_and_can_take_over() {
-    let mut cluster = Cluster::start_secure(3, &[]);
+    let mut cluster = Cluster::start_secure(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let leader = cluster.leader(1, "t");
     let slow = cluster.other_than(&[leader, cluster.raft_leader()]);
@@ -73,7 +74,7 @@ fn a_paused_follower_catches_up_over_tls_and_can_take_over() {
 
 #[test]
 fn users_and_acls_survive_a_full_restart_and_reach_a_new_node() {
-    let mut cluster = Cluster::prepare_here(4, &[]);
+    let mut cluster = Cluster::prepare_here(4, &[FAILOVER]);
     cluster.set_secure(true);
     cluster.node_mut(4).is_member = false;
     cluster.start_all_fresh();
@@ -98,7 +99,7 @@ fn users_and_acls_survive_a_full_restart_and_reach_a_new_node() {
 
 #[test]
 fn a_partition_quota_holds_for_racing_requests_and_after_a_failover() {
-    let mut cluster = Cluster::start_secure(3, &[]);
+    let mut cluster = Cluster::start_secure(3, &[FAILOVER]);
     let entry = EntryData::default()
         .with_entity(vec![EntityData::default().with_entity_type("user".into()).with_entity_name(Some("alice".into()))])
         .with_ops(vec![OpData::default().with_key("max_partitions".into()).with_value(10.0)]);

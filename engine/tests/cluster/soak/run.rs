@@ -10,6 +10,7 @@ use walrus_faults::DiskSize;
 use walrus_testkit::cluster::{Cluster, Network};
 use walrus_testkit::history::{History, now};
 use walrus_testkit::poll_until_timeout;
+use walrus_testkit::timing::{BALANCER, FAILOVER};
 use walrus_testkit::transactions::rack_of;
 
 use super::incident;
@@ -187,7 +188,7 @@ fn soak(options: &Options, network: &Network, started: Instant, report: &mut Rep
 
 /// Starts each node on its own machine. Returns `None` if the process lacks the required privileges.
 fn start(network: &Network, store: &Seaweed) -> Option<Cluster> {
-    let mut cluster = Cluster::prepare_on(network, NODES, &[FLAGS, BUCKET_FLAGS].concat());
+    let mut cluster = Cluster::prepare_on(network, NODES, &[&[FAILOVER, BALANCER][..], &FLAGS, &BUCKET_FLAGS].concat());
     for id in cluster.ids() {
         let node = cluster.node_mut(id);
         node.flags.extend(["--rack".to_owned(), rack_of(id)]);

@@ -5,6 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 fn status(cluster: &Cluster, flags: &[&str]) -> String {
     let address = cluster.node(cluster.running()[0]).client_address();
@@ -28,7 +29,7 @@ fn total(cluster: &Cluster, name: &str, cause: &str) -> Option<u64> {
 
 #[test]
 fn a_stop_and_a_kill_are_counted_by_the_nodes_that_take_over() {
-    let mut cluster = Cluster::start_with(3, &["--balance-delay-ms", "1h"]);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &[]);
     eventually("both followers are listed", || {
         let metrics = cluster.node(cluster.leader(1, "t")).metrics()?;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use walrus_client::{AckType, Client};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::batch;
+use walrus_testkit::timing::FAILOVER;
 use walrus_testkit::{eventually, skipped};
 
 use crate::support::kafka_client::KafkaClient;
@@ -51,7 +52,7 @@ fn fill(cluster: &Cluster, topic: &str, group: &str) {
 
 #[test]
 fn every_node_shows_all_records_groups_and_failovers() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("single", &["replicas=1"]);
     fill(&cluster, "single", "readers");
     for id in cluster.ids() {
@@ -115,7 +116,7 @@ fn the_pages_render_a_share_group() {
 
 #[test]
 fn the_pages_render_untrusted_records_and_a_failed_node() {
-    let mut cluster = Cluster::start_open(3, &[]);
+    let mut cluster = Cluster::start_open(3, &[FAILOVER]);
     cluster.register("clicks", &["partitions=3"]);
     fill(&cluster, "clicks", MARKUP);
     let steps = json!([

@@ -9,6 +9,7 @@ use kafka_protocol::protocol::Decodable;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::frame;
+use walrus_testkit::timing::FAILOVER;
 
 /// Returns the Metadata response of node `asked` for all topics.
 pub fn metadata(cluster: &Cluster, asked: u64) -> MetadataResponse {
@@ -26,7 +27,7 @@ pub fn metadata(cluster: &Cluster, asked: u64) -> MetadataResponse {
 
 #[test]
 fn metadata_omits_a_paused_node_that_holds_no_replica() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.node(3).pause();
     eventually("Metadata omits node 3", || metadata(&cluster, 2).brokers.len() == 2);
     cluster.node(3).resume();
@@ -35,7 +36,7 @@ fn metadata_omits_a_paused_node_that_holds_no_replica() {
 
 #[test]
 fn metadata_omits_a_dead_node_until_it_returns() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &["partitions=3"]);
     cluster.node_mut(3).kill();
     eventually("Metadata lists only the live nodes", || {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::Value;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::verdict::{admin_json, cli, cli_json, metric};
 
@@ -72,7 +73,7 @@ fn every_view_has_the_whole_lag_and_its_age_on_five_nodes() {
 
 #[test]
 fn a_lag_that_lacks_a_partition_is_marked_and_not_exported() {
-    let mut cluster = Cluster::start_open(3, &[]);
+    let mut cluster = Cluster::start_open(3, &[FAILOVER]);
     cluster.register("t", &["partitions=3", "replicas=1"]);
     eventually("the group is created", || {
         cli(cluster.node(1), "group seek readers --create --topic t --to first").status.success()

@@ -17,6 +17,7 @@ use walrus_store::format::DATA_START;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::batch;
 use walrus_testkit::process::Process;
+use walrus_testkit::timing::FAILOVER;
 use walrus_testkit::{eventually, poll_until_timeout, skipped};
 
 use crate::support::kafka_client::{KafkaClient, configure};
@@ -62,7 +63,7 @@ fn the_dashboard_has_data_and_alerts_fire_only_after_a_node_is_killed() {
     if ["prometheus", "promtool"].iter().any(|program| Command::new(program).arg("--version").output().is_err()) {
         return skipped("prometheus or promtool is not installed");
     }
-    let mut cluster = Cluster::start_open(3, &["--flush-interval-ms", "500"]);
+    let mut cluster = Cluster::start_open(3, &[FAILOVER, "--flush-interval-ms", "500"]);
     let prometheus = Prometheus::start(&cluster);
     let mut load = Load::new(&cluster);
     for query in dashboard_queries().into_iter().chain(metrics_in_rules()) {

@@ -9,6 +9,7 @@ use walrus_faults::{DiskSize, DiskStall, Machine, SmallDisk, or_skip};
 use walrus_testkit::cluster::{Cluster, Node};
 use walrus_testkit::eventually;
 use walrus_testkit::text::RawClient;
+use walrus_testkit::timing::FAILOVER;
 
 use crate::support::load::Load;
 use crate::support::verdict::{cli, cli_json, metric, wait_for_verdict};
@@ -29,7 +30,7 @@ fn put(cluster: &Cluster, id: u64, topic: &str, value: &str) {
 
 #[test]
 fn a_dead_node_degrades_the_cluster_and_stops_the_writes_that_need_it() {
-    let mut cluster = Cluster::start_open(3, &[]);
+    let mut cluster = Cluster::start_open(3, &[FAILOVER]);
     cluster.register("t", &[]);
     assert!(cli(cluster.node(1), "topic alter t --config min.insync.replicas=3").status.success());
     wait_until_healthy(cluster.node(1));
@@ -68,7 +69,7 @@ fn a_full_disk_is_a_problem_until_it_has_space() {
 
 #[test]
 fn a_write_that_hangs_on_a_single_node_is_a_problem() {
-    let mut cluster = Cluster::prepare_here(1, &[]);
+    let mut cluster = Cluster::prepare_here(1, &[FAILOVER]);
     cluster.set_secure(false);
     fs::create_dir_all(cluster.node(1).data_dir()).expect("the mount point is created");
     let Some(machine) = or_skip(Machine::start(&cluster.node(1).data_dir(), DiskSize::bytes(1 << 30))) else { return };
@@ -135,7 +136,7 @@ fn a_corrupt_record_is_logged_once_and_is_a_problem_until_it_is_deleted() {
 
 #[test]
 fn a_loss_is_a_problem_until_it_is_accepted_or_its_gap_is_deleted() {
-    let mut cluster = Cluster::start_open(3, &[]);
+    let mut cluster = Cluster::start_open(3, &[FAILOVER]);
     let victim = 3;
     cluster.register("t", &["partitions=9", "replicas=1"]);
     let mut own = (1..9).map(|index| format!("t/{index}")).filter(|name| cluster.leader(1, name) == victim);

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::timing::FAILOVER;
 
 use super::dead_node::metadata;
 
@@ -74,7 +75,7 @@ fn assert_catching_up(cluster: &Cluster) {
 
 #[test]
 fn a_new_disk_is_not_healthy_before_its_sealed_segments_are_repaired_even_across_a_restart() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &["segment_entries=100"]);
     (0..5).for_each(|_| append(&cluster, "t", 100));
     append(&cluster, "t", 1);
@@ -100,7 +101,7 @@ fn a_new_disk_is_not_healthy_before_its_sealed_segments_are_repaired_even_across
 
 #[test]
 fn a_node_that_was_paused_is_not_ready_before_it_has_the_segments_it_missed() {
-    let mut cluster = Cluster::start_with(3, &["--repair-bytes-per-second=1"]);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER, "--repair-bytes-per-second=1"]);
     cluster.register("t", &["segment_entries=100"]);
     cluster.node(3).wait_ready();
     cluster.node(3).pause();
@@ -116,7 +117,7 @@ fn a_node_that_was_paused_is_not_ready_before_it_has_the_segments_it_missed() {
 
 #[test]
 fn readiness_does_not_wait_for_segments_that_no_node_can_supply() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &["replicas=1", "segment_entries=10"]);
     let holder = cluster.leader(1, "t");
     (0..4).for_each(|_| append(&cluster, "t", 10));
@@ -127,7 +128,7 @@ fn readiness_does_not_wait_for_segments_that_no_node_can_supply() {
 
 #[test]
 fn record_counts_agree_on_all_nodes_and_a_dead_replica_is_not_in_sync() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     let topic = cluster.register_led_by(&[], |leader| leader != 3);
     // Two nodes have no replica of this one.
     cluster.register("single", &["replicas=1"]);

@@ -12,6 +12,7 @@ const DELETE_DELAY_MS: u64 = 500;
 const CONFLICT: &str = "a copy of this cluster uses";
 
 #[test]
+#[ignore = "long"]
 fn a_copy_of_the_cluster_causes_a_conflict_whose_remedy_works() {
     let Some(mut tiered) = Tiered::start(&["--remote-delete-delay-ms", &DELETE_DELAY_MS.to_string()]) else { return };
     let mut written = tiered.create("t", &[]);

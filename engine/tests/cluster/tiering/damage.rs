@@ -11,6 +11,7 @@ use super::support::{Tiered, URL, Written};
 const IN_FIRST_BATCH: u64 = DATA_START + 200;
 
 #[test]
+#[ignore = "long"]
 fn no_damage_to_the_bucket_makes_a_reader_skip() {
     let Some(mut tiered) = Tiered::start(&[]) else { return };
     before_eviction(&tiered);

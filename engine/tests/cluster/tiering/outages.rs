@@ -37,6 +37,7 @@ fn a_paused_store_holds_up_only_eviction_and_the_readers_of_evicted_records() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_paused_store_uses_up_no_delivery_of_a_share_group() {
     let Some(tiered) = Tiered::start(&[]) else { return };
     tiered.create("t", &[]).write_segments(1, 100);
@@ -57,6 +58,7 @@ fn a_paused_store_uses_up_no_delivery_of_a_share_group() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_missing_bucket_wrong_credentials_and_a_wrong_endpoint_are_named() {
     let Some(mut tiered) = Tiered::prepare(&[]) else { return };
     tiered.cluster.start_all_fresh();

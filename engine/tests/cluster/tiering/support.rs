@@ -20,6 +20,7 @@ use walrus_testkit::cluster::Cluster;
 use walrus_testkit::frames::name;
 use walrus_testkit::keyed::{keyed_batch, read_rows};
 use walrus_testkit::route::{Route, Target};
+use walrus_testkit::timing::FAILOVER;
 use walrus_testkit::{WAIT_TIMEOUT, eventually};
 
 use crate::support::environment::{Blocking, block_on};
@@ -81,7 +82,7 @@ impl Tiered {
 
     /// Starts only the server, which has no bucket.
     pub fn prepare(flags: &[&str]) -> Option<Self> {
-        let flags = [&["--remote-storage", URL, "--monitor-check-ms", "200"], flags].concat();
+        let flags = [&[FAILOVER, "--remote-storage", URL, "--monitor-check-ms", "200"], flags].concat();
         let mut cluster = Cluster::prepare_here(3, &flags);
         cluster.set_secure(false);
         let store = Seaweed::start(&cluster.node(1).host)?;

@@ -9,6 +9,7 @@ const LARGE_BYTES: usize = 110_000;
 const FLAGS: [&str; 4] = ["--offload-bytes-per-second", "1000000", "--remote-delete-delay-ms", "500"];
 
 #[test]
+#[ignore = "long"]
 fn killing_the_uploader_loses_nothing_and_deleting_the_topic_leaves_no_object() {
     let Some(mut tiered) = Tiered::start(&FLAGS) else { return };
     let mut kept = tiered.create("kept", &[]);

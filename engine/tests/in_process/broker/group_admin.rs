@@ -3,15 +3,17 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use tokio::time::Instant;
 use walrus_broker::forward::messages::BrokerRequest;
 use walrus_broker::{Origin, RequestOptions, topics};
+use walrus_common::platform::Platform;
 use walrus_common::types::{Offset, PartitionId, SeekTo, SegmentUid, TopicSettings};
+use walrus_config::Config;
 use walrus_coordinators::groups::Committed;
 use walrus_coordinators::internal_topic::GROUPS;
 use walrus_metadata::state::State;
+use walrus_testkit::timing::NEVER_MS;
 
-use crate::nodes::{RECORDS, Running, eventually};
+use crate::nodes::{RECORDS, Running, eventually, failover_config_in};
 
 const OPTIONS: RequestOptions =
     RequestOptions { origin: Origin::Client, reply_bytes_max: 1 << 20, leader_deadline: None, zero_copy: false };
@@ -47,19 +49,17 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
 #[ignore = "slow"]
 fn leaderless_partitions_do_not_delay_reads_from_the_others() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
-    let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    let config = |dir: &Path| Config { request_timeout_ms: NEVER_MS.into(), ..failover_config_in(dir) };
+    let dirs = dirs.each_ref().map(tempfile::TempDir::path);
+    let mut nodes = Running::start_cluster_as(config, &vec![Platform::default(); 3], &dirs);
     let settings = TopicSettings { replicas: Some(1), partitions: Some(6), ..TopicSettings::default() };
     let mut client = nodes[0].client();
     client.register("t", settings).expect("is registered");
     (0..6).for_each(|partition| client.put(&format!("t/{partition}"), b"x").expect("is stored"));
     drop(nodes.pop());
-    let began = Instant::now();
-    let (mut read, timeout) = (0, nodes[0].context().request_timeout());
-    while client.get("t", Some("g")).is_ok_and(|record| record.is_some()) {
-        read += 1;
-        assert!(began.elapsed() < timeout, "{read} records");
+    for _ in 0..4 {
+        assert!(client.get("t", Some("g")).expect("a partition with a leader is read").is_some());
     }
-    assert_eq!(read, 4);
 }
 
 /// One incarnation of a single node that coordinates group `g`, which reads topic `t`.

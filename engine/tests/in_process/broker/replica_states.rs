@@ -10,7 +10,7 @@ use crate::nodes::{Running, eventually};
 #[test]
 fn only_the_nodes_that_hold_a_topic_and_renew_their_leases_are_asked() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
-    let nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    let nodes = Running::start_failover_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     let runtime = &nodes[0].runtime;
     let broker = nodes[0].broker();
     let settings = TopicSettings { replicas: Some(1), ..TopicSettings::default() };

@@ -30,7 +30,7 @@ fn register_does_not_trust_stale_metadata() {
 #[test]
 fn no_node_accepts_a_write_after_delete_has_returned() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
-    let nodes = Running::start_cluster(&dirs.each_ref().map(|dir| dir.path() as &Path));
+    let nodes = Running::start_failover_cluster(&dirs.each_ref().map(|dir| dir.path() as &Path));
     nodes[0]
         .client()
         .register("t", TopicSettings { replicas: Some(1), ..TopicSettings::default() })

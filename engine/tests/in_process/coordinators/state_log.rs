@@ -18,7 +18,7 @@ use walrus_partitions::partition::{AppendState, Partition, Route};
 use walrus_partitions::read::ReadRequest;
 use walrus_store::disk::faulty::FaultDisk;
 
-use crate::nodes::{Running, eventually};
+use crate::nodes::{Running, eventually, failover_config_in};
 
 /// A value that cannot be decoded.
 const UNKNOWN: &str = "?";
@@ -99,7 +99,7 @@ impl Fixture {
     fn start(segment_entries: u64) -> Self {
         let (dir, disk) = (tempfile::tempdir().expect("temp dir"), Arc::new(FaultDisk::default()));
         let platform = Platform { disk: Arc::clone(&disk) as Arc<dyn Disk>, ..Platform::default() };
-        let node = Running::start_cluster_on(&[platform], &[dir.path()]).remove(0);
+        let node = Running::start_cluster_as(failover_config_in, &[platform], &[dir.path()]).remove(0);
         let settings = TopicSettings { segment_entries: Some(segment_entries), ..TopicSettings::default() };
         node.client().register("t", settings).expect("is registered");
         let partition = node.log().partitions().get("t").expect("exists");

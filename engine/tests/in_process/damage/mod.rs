@@ -107,24 +107,29 @@ fn a_segment_with_only_a_commit_marker_is_damaged_everywhere() {
 
 #[test]
 #[ignore = "slow"]
-fn damaged_files_are_evicted_and_restored() {
-    check(&[], &[Step::Restart, Step::RollOver, Step::Evict, Step::Restart, Step::Restore], everywhere);
-}
-
-#[test]
-#[ignore = "slow"]
-fn damaged_files_are_compacted() {
-    check(&[], &[Step::Compact, Step::Restart, Step::Evict, Step::Restore], everywhere);
-}
-
-#[test]
-#[ignore = "slow"]
 fn compacted_files_are_damaged() {
     check(&[Step::Compact], &[Step::Restart, Step::RollOver, Step::Evict, Step::Restore], everywhere);
 }
 
-#[test]
-#[ignore = "slow"]
-fn evicted_objects_are_damaged() {
-    check(&[Step::Evict], &[Step::Restart, Step::RollOver, Step::Restore], everywhere);
+/// `make test-slow` skips a module of this name.
+mod long {
+    use super::{Step, check, everywhere};
+
+    #[test]
+    #[ignore = "long"]
+    fn damaged_files_are_evicted_and_restored() {
+        check(&[], &[Step::Restart, Step::RollOver, Step::Evict, Step::Restart, Step::Restore], everywhere);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn damaged_files_are_compacted() {
+        check(&[], &[Step::Compact, Step::Restart, Step::Evict, Step::Restore], everywhere);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn evicted_objects_are_damaged() {
+        check(&[Step::Evict], &[Step::Restart, Step::RollOver, Step::Restore], everywhere);
+    }
 }

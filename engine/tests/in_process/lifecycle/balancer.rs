@@ -10,14 +10,14 @@ use walrus_metadata::balance::Handover;
 use walrus_partitions::partition::AppendState;
 use walrus_store::disk::faulty::FaultDisk;
 
-use crate::nodes::{Running, config_in, eventually};
+use crate::nodes::{Running, eventually, failover_config_in};
 
 #[test]
 fn a_move_for_pressure_does_not_stop_the_writers_while_metadata_writes_are_slow() {
     let dir = tempfile::tempdir().expect("temp dir");
     let disk = Arc::new(FaultDisk::default());
     let platform = Platform { disk: Arc::<FaultDisk>::clone(&disk), ..Platform::default() };
-    let node = Running::launch(config_in(dir.path()), platform, None);
+    let node = Running::launch(failover_config_in(dir.path()), platform, None);
     node.client().register("t", TopicSettings::default()).expect("is registered");
     node.client().put("t", b"a record").expect("is stored");
     let partition = node.log().partitions().get("t").expect("is there");

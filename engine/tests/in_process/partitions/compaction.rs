@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -36,8 +37,12 @@ struct Cluster {
 
 impl Cluster {
     fn start(nodes: usize, replicas: u32) -> Self {
+        Cluster::start_by(Running::start_cluster, nodes, replicas)
+    }
+
+    fn start_by(start: fn(&[&Path]) -> Vec<Running>, nodes: usize, replicas: u32) -> Self {
         let dirs: Vec<TempDir> = (0..nodes).map(|_| tempdir().expect("a directory")).collect();
-        let nodes = Running::start_cluster(&dirs.iter().map(TempDir::path).collect::<Vec<_>>());
+        let nodes = start(&dirs.iter().map(TempDir::path).collect::<Vec<_>>());
         let (mut client, durability) = (nodes[0].client(), Some(Durability::PageCache));
         let settings = TopicSettings { replicas: Some(replicas), durability, ..TopicSettings::default() };
         client.register("t", settings).expect("is registered");
@@ -277,7 +282,7 @@ fn every_node_reads_each_offset_once_during_swaps() {
 
 #[test]
 fn the_output_of_a_failed_pass_is_deleted_and_cannot_be_written_again() {
-    let mut cluster = Cluster::start(3, 3);
+    let mut cluster = Cluster::start_by(Running::start_failover_cluster, 3, 3);
     let mut first = claim(&cluster.nodes[0]);
     let output = write(&cluster.nodes[0], &mut first, 0..10, LARGE).expect("is written");
     drop(first);

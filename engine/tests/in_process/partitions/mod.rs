@@ -1,6 +1,7 @@
 //! Tests of `walrus-partitions`.
 
 mod compaction;
+mod follower;
 mod producer_replay;
 mod rollover;
 mod rpc;

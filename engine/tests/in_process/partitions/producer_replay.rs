@@ -62,7 +62,7 @@ fn delete_records(nodes: &[Running], upto: u64) -> usize {
 #[test]
 fn a_producer_survives_deleted_records_and_a_failover() {
     let dirs = [(); 3].map(|()| tempdir().expect("a directory"));
-    let mut nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    let mut nodes = Running::start_failover_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     nodes[0].client().call_raw(b"REGISTER t rotate=load").expect("registered");
     let next = RECORDS as i32 + 3;
     (0..next).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));
@@ -84,7 +84,8 @@ fn a_producer_survives_deleted_records_and_a_failover() {
 #[test]
 fn a_producer_survives_deleted_records_and_the_return_of_an_earlier_leader() {
     let dirs = [(); 3].map(|()| tempdir().expect("a directory"));
-    let nodes = Running::start_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
+    // The last batch waits for its deleted predecessors, for a time that grows with the lease.
+    let nodes = Running::start_failover_cluster(&dirs.each_ref().map(tempfile::TempDir::path));
     nodes[0].client().call_raw(b"REGISTER t rotate=always").expect("registered");
     let next = RECORDS as i32 + 3;
     (0..next).for_each(|number| assert_eq!(produce_to_leader(&nodes, number), i64::from(number)));

@@ -10,7 +10,7 @@ use walrus_partitions::partition::AppendState;
 use walrus_partitions::rollover::close;
 use walrus_store::disk::faulty::{Fault, FaultDisk};
 
-use crate::nodes::{RECORDS, Running, eventually};
+use crate::nodes::{RECORDS, Running, eventually, failover_config_in};
 
 #[test]
 fn a_large_segment_accepts_records_while_metadata_writes_are_slow_and_rolls_over_afterwards() {
@@ -49,7 +49,7 @@ fn a_segment_whose_write_fails_during_its_rollover_is_recovered() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
     let disks = [(); 3].map(|()| Arc::new(FaultDisk::default()));
     let platforms = disks.clone().map(|disk| Platform { disk, ..Platform::default() });
-    let nodes = Running::start_cluster_on(&platforms, &dirs.each_ref().map(TempDir::path));
+    let nodes = Running::start_cluster_as(failover_config_in, &platforms, &dirs.each_ref().map(TempDir::path));
     let settings = TopicSettings { replicas: Some(3), segment_entries: Some(1), ..TopicSettings::default() };
     nodes[0].client().register("t", settings).expect("is registered");
     let led_by = |node: usize| Some((node, nodes[node].log().partitions().get("t").filter(|it| it.is_led_here())?));

@@ -1,6 +1,7 @@
 //! Tests partitions with a coordinator that the test plays, so that it can delay and repeat messages.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -40,8 +41,12 @@ struct Cluster {
 
 impl Cluster {
     fn start(nodes: usize, settings: &str) -> Self {
+        Cluster::start_by(Running::start_cluster, nodes, settings)
+    }
+
+    fn start_by(start: fn(&[&Path]) -> Vec<Running>, nodes: usize, settings: &str) -> Self {
         let dirs: Vec<TempDir> = (0..nodes).map(|_| tempdir().expect("a directory")).collect();
-        let nodes = Running::start_cluster(&dirs.iter().map(TempDir::path).collect::<Vec<_>>());
+        let nodes = start(&dirs.iter().map(TempDir::path).collect::<Vec<_>>());
         nodes[0].client().call_raw(format!("REGISTER t {settings}").trim_end().as_bytes()).expect("is registered");
         Cluster { nodes, sequences: BTreeMap::new(), dirs }
     }
@@ -213,7 +218,7 @@ fn transactions_span_segments_on_other_nodes() {
 
 #[test]
 fn a_new_leader_finds_the_open_transactions_after_a_failover() {
-    let mut cluster = Cluster::start(3, "rotate=load");
+    let mut cluster = Cluster::start_by(Running::start_failover_cluster, 3, "rotate=load");
     let batches = [(P, cluster.write(P, 1)), (Q, cluster.write(Q, 1))];
     cluster.end(P, 1, Decision::Commit);
     let leader = cluster.nodes.iter().position(|node| std::ptr::eq(node, cluster.leader().0));

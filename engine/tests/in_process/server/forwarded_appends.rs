@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use walrus_broker::forward::REPLY_TIMEOUT;
 use walrus_broker::forward::generations::Sender;
 use walrus_broker::forward::messages::{ForwardedGroup, Remainder};
 use walrus_common::platform::Platform;
@@ -12,15 +11,16 @@ use walrus_partitions::append::{Blocked, Payload};
 use walrus_server::peers::forwarded_appends::append;
 use walrus_store::SplitPolicy;
 use walrus_store::disk::faulty::FaultDisk;
+use walrus_testkit::WAIT_TIMEOUT;
 
-use crate::nodes::{Running, eventually};
+use crate::nodes::{Running, eventually, failover_config_in};
 
 /// Without a response, the sender cannot retry at the next leader, and its client gets `Timeout`.
 #[test]
 fn a_write_that_waits_for_a_stalled_disk_is_returned_once_the_lease_is_lost() {
     let (dir, disk) = (tempfile::tempdir().expect("temp dir"), Arc::new(FaultDisk::default()));
     let platform = Platform { disk: Arc::clone(&disk) as _, ..Platform::default() };
-    let node = Running::start_cluster_on(&[platform], &[dir.path()]).remove(0);
+    let node = Running::start_cluster_as(failover_config_in, &[platform], &[dir.path()]).remove(0);
     let settings = TopicSettings { segment_entries: Some(1 << 20), ..TopicSettings::default() };
     node.client().register("t", settings).expect("is registered");
     node.client().put("t", b"opens the segment").expect("is stored");
@@ -41,7 +41,7 @@ fn a_write_that_waits_for_a_stalled_disk_is_returned_once_the_lease_is_lost() {
         let mut appending = std::pin::pin!(append(node.broker(), &sender, 0, &group));
         assert!(tokio::time::timeout(Duration::ZERO, &mut appending).await.is_err(), "the write must wait");
         node.context().lease.revoke();
-        let appended = tokio::time::timeout(REPLY_TIMEOUT, appending).await.expect("the wait ends");
+        let appended = tokio::time::timeout(WAIT_TIMEOUT, appending).await.expect("the wait ends");
         assert_eq!((appended.accepted.len(), appended.rest), (0, Remainder::NotLeader));
     });
 }

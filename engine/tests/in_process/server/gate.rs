@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use crate::nodes::{Running, eventually};
+use walrus_common::platform::Platform;
+
+use crate::nodes::{Running, eventually, failover_config_in};
 
 #[test]
 #[ignore = "slow"]
 fn requests_to_a_stalled_single_node_wait_instead_of_being_rejected() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let node = Running::start(1, dir.path(), &[]);
+    let node = Running::launch(failover_config_in(dir.path()), Platform::default(), None);
     let stall = node.stall_metadata();
     eventually("the lease expires", || (!node.context().lease.is_valid()).then_some(()));
     node.runtime.block_on(async {

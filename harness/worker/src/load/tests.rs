@@ -105,6 +105,8 @@ fn immediate_acknowledgements_do_not_wait_for_a_full_window() {
 struct AtOnce {
     acked: u64,
     stored: u64,
+    /// The last record of each acknowledgement.
+    polled_after: Vec<u64>,
 }
 
 impl Producer for AtOnce {
@@ -119,6 +121,7 @@ impl Producer for AtOnce {
         let count = self.stored - self.acked;
         if count > 0 {
             acks.push(Ack { first_sequence, count, ok: true });
+            self.polled_after.push(self.stored - 1);
         }
         self.acked = self.stored;
         Ok(())
@@ -136,10 +139,11 @@ impl Producer for AtOnce {
 #[test]
 fn a_synchronous_write_is_timed_individually() {
     let limit = Limit::new(Instant::now(), None, Some(64 << 10));
-    let result =
-        producer_loop().run_closed(&mut AtOnce::default(), Some(1 << 20), &limit, &Progress::default()).unwrap();
+    let mut system = AtOnce::default();
+    let result = producer_loop().run_closed(&mut system, Some(1 << 20), &limit, &Progress::default()).unwrap();
     let median_us = result.latencies.at_us(50.0).unwrap();
-    assert!((1_000.0..30_000.0).contains(&median_us), "{median_us} µs; 64 of them take 64 ms");
+    assert!(median_us >= 1_000.0, "{median_us} µs");
+    assert_eq!(system.polled_after[..2], [0, SAMPLE_STRIDE], "a record's time would include the writes after it");
 }
 
 #[test]
@@ -152,14 +156,40 @@ fn rejected_records_are_not_in_the_acked_set() {
     assert_eq!(acks::count(&result.acked_set.acked), result.acked_set.sent - 1);
 }
 
+/// Notes when each record is sent, and ends the load after a hundred.
+struct Stopping<'a> {
+    inner: Half,
+    sent_at: Vec<Instant>,
+    limit: &'a Limit<'a>,
+}
+
+impl Producer for Stopping<'_> {
+    fn send(&mut self, topic: usize, sequence_number: u64, record: &[u8]) -> Result<(), DriverError> {
+        self.sent_at.push(Instant::now());
+        if self.sent_at.len() == 100 {
+            self.limit.stop();
+        }
+        self.inner.send(topic, sequence_number, record)
+    }
+
+    fn poll(&mut self, wait: Duration, acks: &mut Vec<Ack>) -> Result<(), DriverError> {
+        self.inner.poll(wait, acks)
+    }
+
+    fn flush(&mut self) -> Result<(), DriverError> {
+        Ok(())
+    }
+}
+
 #[test]
-fn the_open_loop_follows_its_schedule() {
+fn the_open_loop_sends_no_record_before_it_is_due() {
     let start = Instant::now();
     let schedule = Schedule::new(start, 1, 10_000.0, Duration::ZERO);
-    let limit = Limit::new(start, Some(0.1), None);
-    let mut system = Half::default();
+    let limit = Limit::new(start, None, None);
+    let mut system = Stopping { inner: Half::default(), sent_at: Vec::new(), limit: &limit };
     let result = producer_loop().run_open(&mut system, &schedule, &limit, &Progress::default()).unwrap();
-    assert!(result.acked_set.sent <= 1000 && result.acked_set.sent > 500, "{}", result.acked_set.sent);
+    assert!(result.acked_set.sent >= 100);
+    assert!((0..).zip(&system.sent_at).all(|(record, sent_at)| *sent_at >= schedule.due(0, record)));
     assert_eq!(schedule.due_after(0, 100), Duration::from_millis(10));
 }
 

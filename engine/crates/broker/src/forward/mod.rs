@@ -126,6 +126,7 @@ impl Forwards {
     }
 
     /// Waits until `bytes` more may be in flight to a node. A larger message takes the whole window.
+    #[cfg_attr(feature = "testing", visibility::make(pub))]
     async fn enter_window(&self, node_id: NodeId, bytes: usize) -> OwnedSemaphorePermit {
         let new = || Arc::new(Semaphore::new(self.window_bytes));
         let window = Arc::clone(self.windows.lock().entry(node_id).or_insert_with(new));

@@ -10,9 +10,7 @@ use walrus_store::SplitPolicy;
 
 use super::BrokerResponse;
 use super::forward::batches::{BatchOutcome, ForwardedProduce};
-use super::forward::messages::{
-    BrokerRequest, Remainder, WriteOutcome, put_group, put_response, put_written,
-};
+use super::forward::messages::{BrokerRequest, Remainder, WriteOutcome, put_group, put_response, put_written};
 use super::share_groups::peers;
 
 #[test]

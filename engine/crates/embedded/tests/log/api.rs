@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use walrus_embedded::{Durability, Error, Log, Options};
+use walrus_wait::{WAIT_TIMEOUT, eventually};
 
-use crate::support::{TIMEOUT, eventually, fill, offsets, record, segment_files, small};
+use crate::support::{fill, offsets, record, segment_files, small};
 
 #[test]
 fn topics_and_offsets_continue_after_a_close_with_other_options() {
@@ -34,7 +35,7 @@ fn dropping_the_log_writes_enqueued_records_and_unlocks_it_while_handles_remain(
     assert!(topic.read(0, 100).unwrap().is_empty(), "a record in memory is not readable");
     assert!(matches!(Log::open(dir.path(), small()), Err(Error::InUse { pid, .. }) if pid == std::process::id()));
     std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| topic.wait_for(1, TIMEOUT));
+        let waiting = scope.spawn(|| topic.wait_for(1, WAIT_TIMEOUT));
         drop(log);
         assert!(matches!(waiting.join().unwrap(), Err(Error::Closed)));
     });
@@ -56,7 +57,7 @@ fn concurrent_readers_see_every_batch_of_concurrent_appenders_at_its_offsets() {
                 let batch = [0, 1, 2].map(|part| format!("{writer} {number} {part}").into_bytes());
                 let offsets = appender.enqueue_batch(&batch.each_ref().map(Vec::as_slice)).unwrap();
                 if number % 7 == writer {
-                    assert!(appender.wait_for(offsets.start, TIMEOUT).unwrap());
+                    assert!(appender.wait_for(offsets.start, WAIT_TIMEOUT).unwrap());
                     assert!(appender.acknowledged_end() >= offsets.end && topic.end_offset() >= offsets.end);
                 }
                 written.extend(offsets.zip(batch));
@@ -67,7 +68,7 @@ fn concurrent_readers_see_every_batch_of_concurrent_appenders_at_its_offsets() {
         let read = || {
             let mut found = Vec::new();
             while found.len() < 4 * 3 * usize::from(BATCHES) {
-                assert!(topic.wait_for(found.len() as u64, TIMEOUT).unwrap());
+                assert!(topic.wait_for(found.len() as u64, WAIT_TIMEOUT).unwrap());
                 let records = topic.read(found.len() as u64, usize::MAX).unwrap();
                 assert!(!records.is_empty());
                 found.extend(records.iter().map(|(offset, bytes)| (offset, bytes.to_vec())));
@@ -127,7 +128,7 @@ fn the_handles_of_a_deleted_topic_do_not_reach_its_successor() {
     let old = log.create_topic("t").unwrap();
     fill(&old, 25);
     std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| old.wait_for(25, TIMEOUT));
+        let waiting = scope.spawn(|| old.wait_for(25, WAIT_TIMEOUT));
         assert!(log.delete_topic("t").unwrap() && !log.delete_topic("t").unwrap());
         assert!(matches!(waiting.join().unwrap(), Err(Error::Deleted)));
     });
@@ -147,7 +148,7 @@ fn bad_input_is_rejected_and_changes_nothing() {
     let topic = log.create_topic("t").unwrap();
     assert!(matches!(topic.append(&vec![0; 32 << 10]), Err(Error::TooLarge { .. })));
     assert!(matches!(topic.read(1, 1), Err(Error::OutOfRange { .. })));
-    assert!(matches!(topic.appender().wait_for(0, TIMEOUT), Err(Error::Invalid(_))));
+    assert!(matches!(topic.appender().wait_for(0, WAIT_TIMEOUT), Err(Error::Invalid(_))));
     assert!(!topic.wait_for(0, Duration::from_millis(1)).unwrap());
     assert_eq!((topic.append_batch(&[]).unwrap(), topic.append(b"").unwrap()), (0..0, 0));
     assert_eq!(topic.read(0, 0).unwrap().iter().collect::<Vec<_>>(), [(0, &b""[..])]);

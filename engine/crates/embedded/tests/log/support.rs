@@ -2,11 +2,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use walrus_embedded::{Options, Topic};
-
-pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns options with segments of ten records, and without a background fsync of open segments.
 pub fn small() -> Options {
@@ -45,12 +43,4 @@ pub fn segment_files(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<_> = paths.filter(|path| path.extension().is_some_and(|extension| extension == "seg")).collect();
     files.sort();
     files
-}
-
-pub fn eventually(what: &str, check: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !check() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }

@@ -108,6 +108,12 @@ impl Service for Request {
 }
 
 impl Log {
+    /// Returns how many questions this node has sent to leaders. Tests count them, instead of timing the round trips.
+    #[cfg(feature = "testing")]
+    pub fn questions_asked(&self) -> u64 {
+        self.reads.questions_asked.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Returns the offsets of those `partitions` that `leader` still leads, or `None` if it does not answer.
     pub fn offsets_at(
         &self,
@@ -205,6 +211,9 @@ impl Log {
 
 /// Returns any answer but a rejection.
 async fn ask(log: &Log, leader: NodeId, question: Question) -> Result<(Answer, Bytes), ReadError> {
+    #[cfg(feature = "testing")]
+    log.reads.questions_asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+
     let request = Request { index: *log.context.metadata.applied().borrow(), question };
     let asked = log.context.services.call_idempotent(leader, &request, &[], || {});
     match log.unless_unreachable(leader, asked).await {
@@ -257,6 +266,8 @@ fn rejection(error: ReadError) -> Answer {
     }
 }
 
+/// Waits until one of the partitions has other offsets than the `known` ones, or another leader.
+#[cfg_attr(feature = "testing", visibility::make(pub))]
 async fn wait_for_change(log: &Log, known: &[(PartitionId, ConsumerOffsets)]) {
     let mut changes = Vec::with_capacity(known.len());
     for (id, offsets) in known {

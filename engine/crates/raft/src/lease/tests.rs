@@ -19,7 +19,7 @@ pub(super) fn tokio_clock() -> Arc<dyn Clock> {
     struct TokioClock(tokio::time::Instant);
     impl Clock for TokioClock {
         fn now(&self) -> Instant {
-            Instant::default().plus(self.0.elapsed() + Duration::from_hours(1))
+            Instant::default().plus(tokio::time::Instant::now() - self.0 + Duration::from_hours(1))
         }
     }
     Arc::new(TokioClock(tokio::time::Instant::now()))

@@ -103,12 +103,9 @@ fn a_partition_that_leaves_keeps_no_spare_file() {
     spares.make(segment.inner(), 1 << 20);
     assert!(spares.has(next));
 
-    let left = std::time::Instant::now();
+    spares.keep_for_an_hour(next);
     segment.record_departure();
-    while store.running.shared.files.spare_path(next).exists() {
-        assert!(left.elapsed() < write::reuse::HOLD_TIME / 2, "the file must not wait until it expires");
-        std::thread::yield_now();
-    }
+    eventually("the file is deleted", || !store.running.shared.files.spare_path(next).exists());
 }
 
 #[test]

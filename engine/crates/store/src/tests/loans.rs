@@ -2,7 +2,6 @@
 
 use std::io::Read;
 use std::net::{TcpListener, TcpStream};
-use std::time::{Duration, Instant};
 
 use super::*;
 
@@ -54,10 +53,7 @@ impl Fixture {
     }
 
     fn read_until_trusted(&self) {
-        let began = Instant::now();
-        while !self.is_trusted() {
-            assert!(began.elapsed() < Duration::from_secs(60), "an unchanged file is verified again and again");
-        }
+        eventually("an unchanged file is no longer verified", || self.is_trusted());
     }
 }
 
@@ -140,15 +136,11 @@ fn corruption_is_found_before_and_after_a_batch_was_verified() {
 fn only_the_batches_that_were_read_count_as_verified() {
     let fixture = Fixture::new();
     fixture.file().write_all_at(b"??", fixture.segment.size_bytes() - 5).unwrap();
-    let began = Instant::now();
-    loop {
+    eventually("the first batch counts as verified", || {
         let before = thread_read_bytes();
         fixture.segment.read_zero_copy(0, BATCH, 1 << 20, RecordFormat::Plain).unwrap();
-        if thread_read_bytes() - before < 10_000 {
-            break;
-        }
-        assert!(began.elapsed() < Duration::from_secs(60));
-    }
+        thread_read_bytes() - before < 10_000
+    });
     assert_eq!(fixture.read(0).unwrap().len(), 9);
 }
 

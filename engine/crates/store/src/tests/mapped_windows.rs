@@ -1,7 +1,5 @@
 //! Zero-copy reads from the windows of [`crate::segment::read_ahead`].
 
-use std::time::{Duration, Instant};
-
 use walrus_common::platform::disk::CHUNK_BYTES;
 
 use super::*;
@@ -84,21 +82,13 @@ fn range_of(batch: &ReadBatch<RecordBytes>) -> &FileRange {
     range
 }
 
-fn poll(mut is_done: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_done() {
-        assert!(began.elapsed() < Duration::from_secs(20), "timed out");
-        std::thread::yield_now();
-    }
-}
-
 #[test]
 fn windows_serve_a_sealed_segment_to_its_end_and_an_open_one_to_its_last_chunk() {
     let last_chunk = (6 * CHUNK_BYTES).div_ceil(RECORD_BYTES as u64);
     for (fixture, end) in [(Fixture::sealed(), RECORDS), (Fixture::open(), last_chunk)] {
         let mut next = 0;
         // The segment exceeds the budget, so this needs the threads to drop the windows that were passed.
-        poll(|| {
+        eventually("all records are read", || {
             fixture.request(next, READ_BYTES);
             next = fixture.read_until(next, RECORDS);
             next >= end
@@ -113,7 +103,7 @@ fn the_threads_prepare_a_window_only_for_zero_copy_reads_of_its_format() {
     assert!(fixture.read(0, READ_BYTES).is_none());
     fixture.request(0, READ_BYTES);
     let directory = fixture.dir.path().file_name().unwrap().to_str().unwrap();
-    poll(|| std::fs::read_to_string("/proc/self/maps").unwrap().contains(directory));
+    eventually("the file is mapped", || std::fs::read_to_string("/proc/self/maps").unwrap().contains(directory));
     assert!(fixture.read(0, READ_BYTES).is_some());
     let converted = fixture.segment.read_zero_copy(0, 3, READ_BYTES, RecordFormat::Kafka).unwrap();
     assert!(converted.iter().all(|batch| batch.records.in_memory().is_some()));
@@ -154,7 +144,7 @@ fn a_window_outlasts_no_write_to_its_file_except_an_append() {
     fixture.request(0, READ_BYTES);
     let first = fixture.read(0, READ_BYTES).unwrap();
     // File times are coarse, so the first write may not change them.
-    poll(|| {
+    eventually("the change is noticed", || {
         fixture.damage(1);
         fixture.read(0, READ_BYTES).is_none()
     });
@@ -173,7 +163,7 @@ fn a_truncation_ends_the_loans_of_a_window() {
     let lent = fixture.read(0, READ_BYTES).unwrap();
     fixture.segment.end_at(2);
     assert!(is_finished(&fixture.segment));
-    poll(|| OpenLoan::default().file_of(range_of(&lent[5])).is_none());
+    eventually("the loan has ended", || OpenLoan::default().file_of(range_of(&lent[5])).is_none());
     assert_eq!(fixture.segment.read_zero_copy(0, u64::MAX, READ_BYTES, FORM).unwrap().len(), 2);
 }
 

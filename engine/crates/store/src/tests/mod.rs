@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use walrus_common::types::{Epoch, PartitionId};
+use walrus_wait::{WAIT_TIMEOUT, eventually};
 
 use crate::disk::faulty::{Fault, FaultDisk};
 use crate::format::DATA_START;

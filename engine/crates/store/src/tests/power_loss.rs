@@ -1,7 +1,5 @@
 //! Tests of startup after a power failure: its cost, and which replicas become suspect.
 
-use std::time::{Duration, Instant};
-
 use super::*;
 use crate::replica::Certainty;
 use crate::replica::fences::index_limits::HEADROOM_MIN;
@@ -116,12 +114,8 @@ fn empty_replica(store: &Store, partition: u64) -> Segment {
 }
 
 fn wait_until_clean(store: &Store, segment: &Segment) {
-    let deadline = Instant::now() + Duration::from_secs(20);
     let length = || store.running.shared.fences.get(segment.spec().uid).and_then(|entry| entry.clean_length);
-    while length() != Some(segment.local_end()) {
-        assert!(Instant::now() < deadline, "segment {} got no clean marker", segment.spec().uid);
-        std::thread::yield_now();
-    }
+    eventually("the segment has a clean marker", || length() == Some(segment.local_end()));
 }
 
 fn certainty(store: &Store, segment: &Segment) -> Certainty {
@@ -199,11 +193,7 @@ pub(super) fn the_index_limit_covers_every_record_that_was_stored(config: StoreC
         assert!(segment.local_end() <= index_limit(&store, &segment));
     };
     append_empty(HEADROOM_MIN / 2 + 1);
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while index_limit(&store, &segment) == HEADROOM_MIN {
-        assert!(Instant::now() < deadline, "the limit is renewed before a write has to wait");
-        std::thread::yield_now();
-    }
+    eventually("the limit is renewed before a write has to wait", || index_limit(&store, &segment) != HEADROOM_MIN);
     append_empty(3 * HEADROOM_MIN);
     let stored = segment.local_end();
     segment_file(&store, segment.spec().uid).set_len(0).unwrap();
@@ -233,7 +223,7 @@ fn a_fence_is_woken_if_the_segment_failed_while_its_write_waited_for_the_index_l
         std::thread::yield_now();
     }
     drop(renewal);
-    drained.recv_timeout(Duration::from_secs(20)).unwrap();
+    drained.recv_timeout(WAIT_TIMEOUT).unwrap();
 }
 
 pub(super) fn only_a_suspect_page_cache_replica_reports_its_index_limit(config: StoreConfig) {

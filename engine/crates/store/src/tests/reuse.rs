@@ -90,11 +90,7 @@ fn other_files(dir: &Path) -> usize {
 }
 
 fn wait_until_no_other_file_is_left(dir: &Path) {
-    let began = std::time::Instant::now();
-    while other_files(dir) > 0 {
-        assert!(began.elapsed() < Duration::from_secs(60), "a file with old bytes is left");
-        std::thread::yield_now();
-    }
+    eventually("no file with old bytes is left", || other_files(dir) == 0);
 }
 
 fn inspected_records(dir: &Path) -> u64 {

@@ -132,6 +132,12 @@ impl Spares {
         shared.reused.trim_if(|_| true);
     }
 
+    /// Postpones the expiry of a spare file, so that only another cause can delete it during a test.
+    #[cfg(test)]
+    pub(crate) fn keep_for_an_hour(&self, uid: SegmentUid) {
+        self.0.lock().entry(uid).and_modify(|spare| spare.made += Duration::from_hours(1));
+    }
+
     /// Gives up the spare and expired files whose wait began at a time that `is_due`, and returns their paths.
     fn release_if(&self, shared: &Shared, is_due: impl Fn(Instant) -> bool) -> Vec<PathBuf> {
         let old: Vec<_> = self.0.lock().extract_if(.., |_, spare| is_due(spare.made)).collect();

@@ -14,7 +14,7 @@ use walrus_faults::{DiskSize, Machine, or_skip};
 use super::client_config;
 use crate::process::{Process, binary};
 use crate::secure::ADMIN_PASSWORD;
-use crate::{eventually, poll_until_timeout};
+use crate::{WAIT_TIMEOUT, eventually, poll_until_timeout, timing};
 
 /// All nodes use the same ports, each on its own address.
 const CLIENT_PORT: u16 = 9091;
@@ -104,11 +104,11 @@ impl Node {
         format!("{}:{ADMIN_PORT}", self.host)
     }
 
-    /// Connects a client with short timeouts, so that a test does not hang on a dead node.
+    /// Connects a client, as soon as the node accepts one.
     pub fn client(&self) -> Client {
         let config = ClientConfig {
             connect_timeout: Duration::from_secs(2),
-            request_timeout: Duration::from_secs(20),
+            request_timeout: WAIT_TIMEOUT,
             ..client_config(&self.client_address())
         };
         eventually(&format!("node {} accepts a connection", self.id), || Client::with_config(config.clone()).ok())
@@ -134,6 +134,7 @@ impl Node {
             command.args(["--join", &join.join(",")]);
         }
         command.args(&self.flags).env("NO_COLOR", "1").env("RUST_LOG", &self.log_filter).stderr(log);
+        timing::set_defaults(&mut command, &self.flags);
         command.envs(self.variables.iter().cloned());
         if let Some(machine) = &self.machine {
             machine.host(&mut command);
@@ -234,7 +235,7 @@ impl Node {
 
     /// Returns the status code and body of a `GET` on the admin port, if the node responds.
     pub fn admin_get(&self, path: &str) -> Option<(u16, String)> {
-        let mut stream = self.connect_admin(Duration::from_secs(20)).ok()?;
+        let mut stream = self.connect_admin(WAIT_TIMEOUT).ok()?;
         let login = BASE64_STANDARD.encode(format!("admin:{ADMIN_PASSWORD}"));
         let headers = format!("host: localhost\r\nauthorization: Basic {login}\r\nconnection: close");
         stream.write_all(format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).ok()?;

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{batch, call, produce_request};
 use walrus_testkit::process::Process;
+use walrus_testkit::timing::FAILOVER;
 
 use super::{Cli, Pair};
 
@@ -146,8 +147,8 @@ fn a_copy_with_fewer_replicas_takes_writes_whenever_its_source_would() {
     use walrus_testkit::process::Broker;
 
     let cli_of = |cluster: &Cluster| Cli(cluster.addresses()[0].1.clone());
-    let source = Cluster::start(4);
-    let mut three = Cluster::start(3);
+    let source = Cluster::start_with(4, &[FAILOVER]);
+    let mut three = Cluster::start_with(3, &[FAILOVER]);
     let single = Broker::start();
     let old = cli_of(&source);
     for topic in ["t", "thin"] {

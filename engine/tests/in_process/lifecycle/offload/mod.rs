@@ -3,7 +3,6 @@
 mod snapshots;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -209,7 +208,7 @@ fn a_kafka_consumer_does_not_wait_for_the_bucket_and_is_woken_by_the_load() {
     fixture.node.runtime.block_on(async {
         let version = walrus_partitions::read::PartitionVersion::of(&partition);
         assert_eq!(log.read(&partition, request).await.expect("is no error").records.next_offset, Offset(4));
-        tokio::time::timeout(Duration::from_secs(30), version.outdated()).await.expect("the load ends the wait");
+        tokio::time::timeout(walrus_testkit::WAIT_TIMEOUT, version.outdated()).await.expect("the load ends the wait");
     });
     let read = || fixture.node.runtime.block_on(log.read(&partition, request)).expect("is no error").records.count;
     eventually("the chunk is there", || read() == 6);

@@ -288,6 +288,12 @@ impl LedSegment {
         self.queues[index].push_message(&Message::Commit { at: self.at, committed: segment.committed() });
     }
 
+    /// Returns true if any follower has reported consumers.
+    #[cfg(feature = "testing")]
+    pub fn has_consumers_at_a_follower(&self) -> bool {
+        self.progress.lock().followers.iter().any(|follower| follower.has_consumers)
+    }
+
     /// Returns true if the follower must be sent the high watermark, and clears that flag.
     pub(crate) fn take_commit_due(&self, node_id: NodeId) -> bool {
         let Some(index) = self.index_of(node_id) else { return false };
@@ -341,6 +347,7 @@ impl LedSegment {
     }
 
     /// Returns the followers that lack records below `count` and are not about to catch up.
+    #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(crate) fn short_of(&self, segment: &Segment, count: u64) -> Vec<NodeId> {
         let record_bytes = (segment.size_bytes() / count.max(1)).max(1);
         let is_short = |follower: &ReplicaProgress| match follower.state() {

@@ -92,6 +92,26 @@ fn a_reconnected_follower_is_sent_the_high_watermark_of_an_idle_segment() {
 }
 
 #[tokio::test]
+async fn only_a_follower_with_consumers_is_sent_the_high_watermark_without_a_delay() {
+    let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 3);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for queue in &leading.queues {
+        let stream = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        queue.connect(&Arc::new(stream.into()));
+        leading.on_position(queue.node_id(), 0, 0);
+        leading.take_commit_due(queue.node_id());
+    }
+    leading.on_has_consumers(segment, NodeId(3));
+
+    segment.try_append(&[&b"x"[..]; 5], SplitPolicy::AllOrNone).unwrap();
+    segment.wait_local_end(5).await.unwrap();
+    leading.on_acknowledged(segment, NodeId(2), 5);
+    leading.on_acknowledged(segment, NodeId(3), 5);
+    assert_eq!(segment.committed(), 5);
+    assert_eq!([2, 3].map(|node| leading.take_commit_due(NodeId(node))), [true, false], "whose is delayed");
+}
+
+#[tokio::test]
 async fn a_report_visits_a_segment_only_while_its_follower_may_lag() {
     let Fixture { segment, leading, .. } = &led(Durability::PageCache, 2, 2);
     let follower = NodeId(2);

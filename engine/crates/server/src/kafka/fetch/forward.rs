@@ -17,7 +17,6 @@ use futures_util::future::join_all;
 use tokio::task::{AbortHandle, JoinSet};
 use walrus_common::collections::{SmallMap, SortCold};
 use walrus_common::types::{NodeId, Offset, PartitionId};
-use walrus_partitions::Log;
 use walrus_partitions::partition::{Partition, Route};
 use walrus_partitions::read::{ConsumerOffsets, Reader};
 
@@ -48,10 +47,9 @@ pub(super) struct LeaderPolls {
 }
 
 impl LeaderPolls {
-    /// Makes [`LeaderPolls::next`] complete once the offsets at `leader` may differ from the `known` ones.
-    fn start(&mut self, log: &Arc<Log>, leader: NodeId, mut known: Vec<(PartitionId, ConsumerOffsets)>) {
-        known.sort_cold_by_key(|(id, _)| *id);
-        let ids: Vec<PartitionId> = known.iter().map(|(id, _)| *id).collect();
+    /// Runs `poll`, which ends once the offsets of the partitions `ids` may have changed at `leader`, unless such a poll
+    /// is running already. The `ids` must be sorted.
+    fn start(&mut self, leader: NodeId, ids: Vec<PartitionId>, poll: impl Future<Output = ()> + Send + 'static) {
         match self.by_leader.get(&leader) {
             // If that poll has older offsets, it is about to end, and the next round starts a new one.
             Some((polled, task)) if *polled == ids && !task.is_finished() => return,
@@ -59,9 +57,7 @@ impl LeaderPolls {
             None => {}
         }
 
-        let log = Arc::clone(log);
-        let task = self.tasks.spawn(async move { log.change_at(leader, known).await });
-        self.by_leader.insert(leader, (ids, task));
+        self.by_leader.insert(leader, (ids, self.tasks.spawn(poll)));
     }
 
     /// Waits until a poll has ended.
@@ -164,8 +160,45 @@ impl Fetch<'_> {
             }
         }
 
-        for (leader, known) in by_leader {
-            self.state.leader_polls.start(&self.broker.log, leader, known);
+        for (leader, mut known) in by_leader {
+            known.sort_cold_by_key(|(id, _)| *id);
+            let ids = known.iter().map(|(id, _)| *id).collect();
+            let log = Arc::clone(&self.broker.log);
+            self.state.leader_polls.start(leader, ids, async move { log.change_at(leader, known).await });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// Asks for a poll, which ends when the returned sender is dropped. The sender is closed if the poll does not run.
+    fn start(polls: &mut LeaderPolls, partition: u64) -> oneshot::Sender<()> {
+        let (end, ended) = oneshot::channel();
+        polls.start(NodeId(2), vec![PartitionId(partition)], ended.map(drop));
+        end
+    }
+
+    #[tokio::test]
+    async fn a_poll_is_kept_until_it_ends_or_other_partitions_are_wanted() {
+        let mut polls = LeaderPolls::default();
+        assert!(polls.next().now_or_never().is_none());
+        let first = start(&mut polls, 1);
+        assert!(start(&mut polls, 1).is_closed(), "a second poll would cost a connection");
+        assert!(!first.is_closed() && polls.next().now_or_never().is_none());
+
+        drop(first);
+        polls.next().await;
+        let second = start(&mut polls, 1);
+        assert!(!second.is_closed());
+
+        let other = start(&mut polls, 2);
+        assert!(!other.is_closed());
+        polls.next().await;
+        assert!(second.is_closed());
     }
 }

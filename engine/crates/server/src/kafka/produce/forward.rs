@@ -58,7 +58,22 @@ impl<'a> Misdirected<'a> {
 #[derive(Default)]
 struct Message<'a> {
     batches: Vec<Misdirected<'a>>,
-    bytes: usize,
+    size: Size,
+}
+
+/// The bytes of a message's batches.
+#[derive(Default)]
+struct Size(usize);
+
+impl Size {
+    /// Adds a batch and returns true, unless the message would exceed the window. The first batch may exceed it.
+    fn try_add(&mut self, bytes: usize, window_bytes: usize) -> bool {
+        let fits = self.0 == 0 || self.0 + bytes <= window_bytes;
+        if fits {
+            self.0 += bytes;
+        }
+        fits
+    }
 }
 
 impl Connection {
@@ -95,11 +110,10 @@ impl Connection {
                     Route::Node(_) if !broker.context.lease.is_valid() => blocked.push(batch),
                     Route::Node(leader) => {
                         let message = messages.entry(leader).or_default();
-                        if message.bytes > 0 && message.bytes + batch.bytes.len() > broker.forwards.window_bytes() {
-                            pending.push(batch);
-                        } else {
-                            message.bytes += batch.bytes.len();
+                        if message.size.try_add(batch.bytes.len(), broker.forwards.window_bytes()) {
                             message.batches.push(batch);
+                        } else {
+                            pending.push(batch);
                         }
                     }
                     Route::Here | Route::Wait | Route::Deleted => {
@@ -219,4 +233,19 @@ async fn send(
         Err(ForwardError::Unknown) => BatchOutcome::Rejected { code: Code::RequestTimedOut as i16, message: None },
     };
     vec![failure; batches.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Size;
+
+    #[test]
+    fn only_the_first_batch_of_a_message_may_exceed_the_window() {
+        let added = |batches: [usize; 4]| {
+            let mut size = Size::default();
+            batches.map(|bytes| size.try_add(bytes, 100))
+        };
+        assert_eq!(added([60, 50, 40, 1]), [true, false, true, false]);
+        assert_eq!(added([150, 1, 1, 1]), [true, false, false, false]);
+    }
 }

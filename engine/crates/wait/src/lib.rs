@@ -1,4 +1,6 @@
-//! Waits for a condition by polling.
+//! Waits for a condition by polling. This is the only deadline of the tests, and `make lint` rejects others.
+//!
+//! It is a crate of its own so that the tests of the store and of the benchmark need not build `walrus-testkit`.
 
 use std::time::{Duration, Instant};
 
@@ -37,8 +39,14 @@ pub fn eventually<A: Attempt>(what: &str, attempt: impl FnMut() -> A) -> A::Valu
 }
 
 /// Like [`eventually`], but returns `None` instead of panicking.
-pub fn poll_until_timeout<A: Attempt>(mut attempt: impl FnMut() -> A) -> Option<A::Value> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+pub fn poll_until_timeout<A: Attempt>(attempt: impl FnMut() -> A) -> Option<A::Value> {
+    poll_for(WAIT_TIMEOUT, attempt)
+}
+
+/// Like [`poll_until_timeout`], for work that can take longer than [`WAIT_TIMEOUT`] on a busy machine.
+pub fn poll_for<A: Attempt>(timeout: Duration, mut attempt: impl FnMut() -> A) -> Option<A::Value> {
+    assert!(timeout >= WAIT_TIMEOUT, "a busy machine could reach a timeout of {timeout:?}");
+    let deadline = Instant::now() + timeout;
     loop {
         let value = attempt().into_option();
         if value.is_some() || Instant::now() >= deadline {
