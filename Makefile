@@ -50,12 +50,12 @@ ifneq ($(and $(filter bench-all bench-baseline bench-micro setup test-benchmark,
 $(error The benchmark needs Linux, because it measures through /proc. Run it in a Linux VM. For the broker itself, see docs/install.md)
 endif
 
-# The revision to compare against: make bench-baseline REV=main~20. The default, 0.5.0, is the oldest that works.
-REV ?= 90cfe28b
-BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
-
 # The revision of the latest release. The suite `upgrade` rolls a cluster from it to the working tree and back.
-PREVIOUS_RELEASE := 4dea6baf
+PREVIOUS_RELEASE := 76367f54
+
+# The revision to compare against: make bench-baseline REV=main~20
+REV ?= $(PREVIOUS_RELEASE)
+BASELINE = $(TARGET)/baseline/$(shell git rev-parse --short $(REV))
 
 # Local cluster options: make cluster-bootstrap NODES=5 SECURE=1, make cluster-kill N=2
 NODES ?=
@@ -141,9 +141,10 @@ ENGINE_TESTS = $(PLAIN) test --workspace --exclude walrus-benches --exclude walr
 # The slow tests mostly wait for timeouts, and each cluster has loopback addresses of its own.
 SLOW_THREADS ?= 4
 DRIVER_FEATURES = walrus-drivers/kafka,walrus-drivers/rocksdb,walrus-drivers/upstream$(if $(TLS),$(comma)walrus-harness/tls)
-SIM = $(PLAIN) test -q -p walrus-engine --features sim --test sim
+# With the packages of `make test`, it shares most dependencies with that build.
+SIM = $(ENGINE_TESTS) -q --features walrus-engine/sim --test sim
 # An optimised build pays off only for many seeds.
-SIM_LONG = $(SIM) --profile sim
+SIM_LONG = $(PLAIN) test -q -p walrus-engine --features sim --test sim --profile sim
 SCENARIOS = $(PLAIN) test --release -p walrus-engine --test cluster --
 CLUSTER = python3 scripts/cluster.py --walrus $(TARGET)/release/walrus $(if $(PORT_OFFSET),--port-offset $(PORT_OFFSET))
 # The runner in tests/, with the variables that its suites use.
@@ -178,7 +179,7 @@ manifest: ## Generate deploy/kubernetes.yaml from the Helm chart (needs Python a
 
 clean: ## Remove build outputs and unpublished benchmark results
 	$(PLAIN) clean
-	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name design ! -name method ! -name scale ! -name machines ! -name index.html -exec rm -rf {} +
+	find results -mindepth 1 -maxdepth 1 ! -name reference ! -name design ! -name method ! -name machines ! -name index.html -exec rm -rf {} +
 
 ##@ Local cluster
 
@@ -205,7 +206,7 @@ test: ## Run the quick unit tests and single-node tests (needs only Rust)
 
 # `make test` skips the tests marked `#[ignore = "slow"]`, and the programs with `test = false` in engine/Cargo.toml.
 test-slow: seaweedfs ## Run the slow and multi-node tests, the simulation and the small TLA+ models (needs Python, Java, micromamba)
-	$(ENGINE_TESTS) --lib --test broker --test clients --test in_process -- --ignored --test-threads=$(SLOW_THREADS)
+	$(ENGINE_TESTS) --lib --test broker --test clients --test in_process -- --ignored --skip ::long:: --test-threads=$(SLOW_THREADS)
 	$(ENGINE_TESTS) --test metadata --test cluster -- --test-threads=$(SLOW_THREADS)
 	@if [ "$$(uname)" = Linux ]; then $(SIM); else echo "SKIPPED: the simulation needs Linux's /proc"; fi
 	cd tla/tools && python3 -m unittest -q test_tlc
@@ -217,11 +218,15 @@ seaweedfs:
 # The profile `dev` checks each crate once and optimises no C code. But if RocksDB is compiled from source, the
 # benchmark's profile avoids compiling it a second time.
 CLIPPY = $(PLAIN) clippy $(WITH_LIBRDKAFKA) --profile $(if $(ROCKSDB_LIB),dev,measure) --workspace --features walrus-faults/launcher
+LINT_TOOLS = $(TARGET)/tools/lint
 # `--all-targets` skips the programs with `test = false` and overrides `--test`, so they need calls of their own. These
 # select the same packages and profile, and therefore check few dependencies again.
-lint: $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Check formatting, vocabulary, licences and clippy (needs cargo-deny)
+lint: $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Check formatting, vocabulary, clocks in tests, new Python, licences and clippy (needs Python, cargo-deny)
 	cargo fmt --all --check
 	python3 scripts/check_words.py
+	python3 -m scripts.check_clocks
+	python3 -m scripts.check_python $(LINT_TOOLS)
+	LINT_TOOLS=$(LINT_TOOLS) python3 -m unittest -q scripts.test_checks
 	python3 -m tests.conformance.page --check
 	@command -v cargo-deny > /dev/null || { echo "make lint needs cargo-deny. Run: cargo install --locked cargo-deny"; exit 1; }
 	cargo deny check licenses bans sources
@@ -238,6 +243,15 @@ check: ## Run a suite with real clients, faults or packages: SUITE=damage QUICK=
 # Separate calls for the drivers and the harness would build the dependencies twice, with different features.
 test-benchmark: setup harness ## Test the benchmark's harness, and its drivers against Kafka and RocksDB (TLS=1 adds TLS)
 	$(PLAIN) test $(WITH_LIBRDKAFKA) --profile measure -p walrus-drivers -p walrus-harness -p walrus-ssh -p walrus-worker --features $(DRIVER_FEATURES)
+
+# These are unoptimised, and run the broker of `make test`, which any of its test programs brings up to date. They leave
+# out the test programs that start Kafka, other systems or whole runs.
+QUICK_BENCHMARK_TESTS := ceilings guarantees kafka_clients kafka_light ports rocksdb survival walrus walrus_embedded
+test-drivers: setup $(ROCKSDB_LIB) $(LIBRDKAFKA_CONFIG) ## Run the quick part of test-benchmark, without an optimised build
+	scripts/download.sh kafka
+	$(ENGINE_TESTS) --no-run --test broken_ring
+	$(PLAIN) test $(WITH_LIBRDKAFKA) -p walrus-drivers -p walrus-harness -p walrus-ssh -p walrus-worker --no-default-features \
+	  --features walrus-harness/kafka,walrus-harness/rocksdb --lib --bins $(QUICK_BENCHMARK_TESTS:%=--test %)
 
 ##@ Find bugs: simulation, model checking and fault injection
 
@@ -330,6 +344,8 @@ measure: ## Measure a cluster: NAME=many_segments or starved
 
 # Kafka's jars are downloaded during the build. If that fails, the harness reports Kafka as missing.
 WITH_JARS = $(if $(call chosen,kafka),scripts/download.sh kafka $(if $(TIERED),tiered) & trap wait EXIT;)
+# CI only checks that the benchmark would build: make harness HARNESS_BUILD=check
+HARNESS_BUILD := build --profile measure
 # The harness runs the broker binary that it finds in its own directory.
 harness: $(if $(call chosen,rocksdb),$(ROCKSDB_LIB)) $(if $(filter kafka,$(FEATURES)),$(LIBRDKAFKA_CONFIG)) | setup
 ifneq ($(QUOTED),)
@@ -337,7 +353,7 @@ ifneq ($(QUOTED),)
 	$(WITH_JARS) $(TUNED) build $(WITH_LIBRDKAFKA) --profile packaged -p walrus-harness --no-default-features --features "png $(FEATURES)"
 	$(if $(BOOTSTRAP),,@cp $(TARGET)/packaged/walrus $(NATIVE)/packaged/walrus)
 else
-	$(WITH_JARS) $(PLAIN) build $(WITH_LIBRDKAFKA) --profile measure $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS),$(if $(BOOTSTRAP),, walrus-engine/security))$(if $(TIERED), walrus-engine/remote-storage)")
+	$(WITH_JARS) $(PLAIN) $(HARNESS_BUILD) $(WITH_LIBRDKAFKA) $(if $(BOOTSTRAP),,-p walrus-engine --bin walrus) -p walrus-harness --bin harness --no-default-features $(if $(FEATURES),--features "$(patsubst %,walrus-harness/%,$(FEATURES))$(if $(TLS),$(if $(BOOTSTRAP),, walrus-engine/security))$(if $(TIERED), walrus-engine/remote-storage)")
 endif
 
 publish: harness ## Add RUN=results/latest to results/machines and regenerate results/index.html

@@ -79,7 +79,8 @@ FAULTS = [
     Suite("cluster-test", "Run the cluster scenarios, including the long ones; network partitions need root",
           ("SECURE=1",), broker=None, programs="cargo", shell="""
           WALRUS_TEST_SECURE=$SECURE cargo test --release -p walrus-engine --test cluster -- --include-ignored \
-              --nocapture --test-threads=1 --skip measurements:: --skip soak:: --skip random_power_cuts"""),
+              --nocapture --test-threads=1 --skip measurements:: --skip soak:: --skip random_power_cuts
+          cargo test --release -p walrus-engine --test in_process -- --ignored ::long::"""),
     Suite("damage", "Damage every kind of file and object in every way, and check the outcome",
           ("QUICK=1", "ONLY=<regex>", "UPDATE_DOCS=1"), python=True),
     Suite("partial-failures", "Time the clients while one node is half broken, or most disks are slow",
@@ -91,7 +92,8 @@ FAULTS = [
     Suite("upgrade", "Upgrade a loaded cluster from the previous release, downgrade it, and upgrade it again",
           broker=None, programs="cargo git", shell="tests/upgrade.sh"),
     Suite("tiering", "Run only the Rust tests of tiered storage, against a real S3 server",
-          broker=None, programs="cargo", seaweedfs=True, shell="env $ENGINE_TESTS --test cluster tiering::"),
+          broker=None, programs="cargo", seaweedfs=True,
+          shell="env $ENGINE_TESTS --test cluster -- --include-ignored tiering::"),
     Suite("object-stores", "Run tiered storage against MinIO, Garage and rclone",
           python=True, conda=("minio-server=2025.01.20.14.49.07 garage=2.2.0 rclone=1.73.3",)),
     # The wrapper changes the generated code without cargo's knowledge, so this build gets its own directory. It starts

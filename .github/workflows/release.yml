@@ -14,6 +14,27 @@ defaults:
     shell: bash
 
 jobs:
+  long-checks:
+    runs-on: ubuntu-latest
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: rustup toolchain install stable
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" "JAVA_HOME=$JAVA_HOME" bash .ci/release
+
   packages:
     strategy:
       matrix:
@@ -124,7 +145,7 @@ jobs:
 
   draft:
     if: github.ref_type == 'tag'
-    needs: [wheel, images, macos]
+    needs: [long-checks, wheel, images, macos]
     runs-on: ubuntu-latest
     timeout-minutes: 15
     permissions:

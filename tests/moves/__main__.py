@@ -36,7 +36,7 @@ def parse_options() -> argparse.Namespace:
     parser = option_parser(__doc__, port_offset=13_850)
     add_selection(parser, "--only", SCENARIOS)
     add_selection(parser, "--clients", CLIENTS)
-    parser.add_argument("--quick", action="store_true", help="the short run of CI")
+    parser.add_argument("--quick", action="store_true", help="a short run, with two clients")
     parser.add_argument("--moves", type=int, default=20, help="how many moves each topic gets in `moves`")
     parser.add_argument("--stops", type=int, default=3, help="how many nodes stop in `restarts` and in `kills`")
 
