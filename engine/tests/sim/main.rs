@@ -31,6 +31,7 @@ mod load;
 mod mirror;
 mod plan;
 mod produce;
+mod real_clock;
 mod run;
 mod seeds;
 mod transactions;

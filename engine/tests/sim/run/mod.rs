@@ -94,6 +94,8 @@ pub fn one(seed: u64, options: &Options) -> bool {
     let files = tempfile::Builder::new().prefix("walrus-sim").tempdir_in(memory()).expect("a directory for files");
     // Error messages contain paths and are sent to clients, so use relative paths to keep runs deterministic.
     std::env::set_current_dir(files.path()).expect("the directory is there");
+    // The directory's name is drawn from that clock, and must differ from those of other runs.
+    crate::real_clock::stop();
     let outcome = Run::new(seed, Path::new(".")).go(options.trace);
     steps::finish().expect("the steps can be written");
     let (hash, events) = trace::digest();
