@@ -49,16 +49,29 @@ impl FencesFile {
     ) -> Result<Self, StoreError> {
         let what = format!("opening {}", path.display());
         let failed = |error| StoreError::io(what.clone(), error);
-        let StoredFences { entries, end, capacity, .. } = found;
+        let StoredFences { entries, mut bytes, capacity, .. } = found;
         let entries = Arc::new(Mutex::new(entries));
         let windows = Arc::default();
         let relied_on = HashSet::new();
-        let mut opened =
-            Self { path, disk, stamp, writes, file: None, end, capacity, entries, windows, relied_on, failed: false };
-        if capacity > end {
-            // Append in place, so that the node can start on a full disk.
+        let mut opened = Self {
+            path,
+            disk,
+            stamp,
+            writes,
+            file: None,
+            end: 0,
+            capacity,
+            entries,
+            windows,
+            relied_on,
+            failed: false,
+        };
+        bytes.extend(stamp_entry(stamp).encode());
+        if capacity >= bytes.len() as u64 {
+            // Write in place, so that the node can start on a full disk. Include the entries that were read: one whose
+            // write has failed may be only in the page cache, marked clean, and would now pass for durable.
             opened.file = Some(OpenOptions::new().read(true).write(true).open(&opened.path).map_err(failed)?);
-            opened.append(&stamp_entry(stamp).encode()).map_err(failed)?;
+            opened.append(&bytes).map_err(failed)?;
             if let Err(error) = atomic_file::reserve_spare(&opened.path, capacity) {
                 tracing::debug!(%error, "failed to reserve space for the next fences file");
             }
@@ -158,8 +171,8 @@ pub(crate) struct StoredFences {
     pub(crate) entries: HashMap<SegmentUid, FenceEntry>,
     /// The directory stamp of the last incarnation that used the file.
     pub(crate) stamp: Option<u64>,
-    /// File position after which there are only zeros.
-    end: u64,
+    /// The file without the zeros at its end.
+    bytes: Vec<u8>,
     capacity: u64,
 }
 
@@ -168,7 +181,7 @@ pub(crate) struct StoredFences {
 /// An invalid entry is treated as torn by a power failure and skipped, because its write was never confirmed to a
 /// caller. Valid entries after it are kept: a fence epoch that is higher than reported is safe.
 pub(crate) fn read(path: &Path) -> io::Result<StoredFences> {
-    let bytes = match fs::read(path) {
+    let mut bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(StoredFences::default()),
         Err(error) => return Err(error),
@@ -194,5 +207,6 @@ pub(crate) fn read(path: &Path) -> io::Result<StoredFences> {
     let capacity = bytes.len() as u64;
     let is_truncated = capacity < CAPACITY_BYTES_MIN && end + FenceEntry::BYTES as u64 > capacity;
     let stamp = entries.remove(&STAMP_UID).map(|entry| entry.fence_epoch.0).filter(|_| !is_truncated);
-    Ok(StoredFences { entries, stamp, end, capacity })
+    bytes.truncate(end as usize);
+    Ok(StoredFences { entries, stamp, bytes, capacity })
 }

@@ -23,6 +23,9 @@
 //! Each record is written synchronously. Nothing in it is acknowledged, and no later record is written, until all of
 //! it is durable. An invalid record with nothing newer in the file is therefore a torn write and is discarded. If a
 //! newer valid record exists anywhere, the file is corrupt and is rejected.
+//!
+//! A write that failed leaves its record in the page cache, marked clean, where the next process finds it. Opening the
+//! log therefore writes the last record again, so that no later one follows a hole on the device.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -154,12 +157,20 @@ impl LogFile {
         let halves = [half(&bytes, half_bytes, 0), half(&bytes, half_bytes, 1)];
         let mut log = LogFile { path: path.to_owned(), file, half_bytes, checkpoint: 0, sequence: 0, position: 0 };
         let newest = halves.iter().filter_map(|half| decode(half)).filter(|first| first.sequence == 0);
+        let mut last = &[][..];
         if let Some(first) = newest.max_by_key(|first| first.checkpoint) {
             log.checkpoint = first.checkpoint;
-            log.replay(halves[(first.checkpoint % 2) as usize], &mut replay)
+            last = log
+                .replay(halves[(first.checkpoint % 2) as usize], &mut replay)
                 .map_err(|reason| MetadataError::corrupt(path, &reason))?;
         }
         log.check_for_corruption(&halves)?;
+        if is_writable {
+            let position = log.half_start() + log.position - last.len() as u64;
+            // The file's name may not be durable either, if the last process failed while it replaced the file.
+            let written = write_in_steps(&log.file, last, position, &|| {}).and_then(|()| sync_parent(path));
+            written.map_err(|error| MetadataError::io("write", path, error))?;
+        }
         let next = halves[(log.checkpoint % 2) as usize].get(log.position as usize..).unwrap_or_default();
         let is_torn = next.get(..RECORD_HEADER).is_some_and(|header| {
             log.checkpoint > 0 && (u64_at(header, 16), u64_at(header, 24)) == (log.checkpoint, log.sequence)
@@ -237,20 +248,23 @@ impl LogFile {
         DATA_START + self.checkpoint % 2 * self.half_bytes
     }
 
-    fn replay(
+    /// Returns the bytes of the last record.
+    fn replay<'a>(
         &mut self,
-        half: &[u8],
+        half: &'a [u8],
         replay: &mut impl FnMut(Kind, &[u8]) -> Result<(), String>,
-    ) -> Result<(), String> {
+    ) -> Result<&'a [u8], String> {
+        let mut last = &half[..0];
         while let Some(record) = decode(&half[self.position as usize..]) {
             if (record.checkpoint, record.sequence) != (self.checkpoint, self.sequence) {
                 break;
             }
             each_operation(record.operations, &mut *replay)?;
             self.sequence += 1;
-            self.position += record_bytes(record.operations.len()) as u64;
+            last = &half[self.position as usize..][..record_bytes(record.operations.len())];
+            self.position += last.len() as u64;
         }
-        Ok(())
+        Ok(last)
     }
 
     /// Fails if the file holds a valid record newer than the last replayed one, which indicates corruption.

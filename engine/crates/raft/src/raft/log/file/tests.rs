@@ -48,6 +48,21 @@ fn written_records_survive_a_restart() {
     assert_eq!(open(dir.path()).expect("opens").1, all);
 }
 
+/// The last record may be one whose write has failed, and which only the page cache has.
+#[test]
+fn opening_the_log_writes_its_last_record_again_and_reading_it_does_not() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (log, _) = written(dir.path(), 5);
+    let contents = fs::read(log.path()).expect("reads");
+    let is_written = || log.file.metadata().and_then(|it| it.modified()).expect("has a time") > std::time::UNIX_EPOCH;
+    log.file.set_modified(std::time::UNIX_EPOCH).expect("sets the time");
+
+    LogFile::read(log.path(), |_, _| Ok(())).expect("reads");
+    assert!(!is_written());
+    open(dir.path()).expect("opens");
+    assert!(is_written() && fs::read(log.path()).expect("reads") == contents);
+}
+
 #[test]
 fn a_torn_last_record_is_discarded_and_overwritten() {
     let dir = tempfile::tempdir().expect("temp dir");
