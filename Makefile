@@ -294,7 +294,7 @@ else ifeq ($(MODE),trickle)
 	CUTS=$(CUTS) SEED=$(SEED) $(SCENARIOS) --ignored --nocapture power_cuts::random_power_cuts_of_trickling
 else ifeq ($(MODE),control)
 	$(call unused,CUTS SEED)
-	CARGO_TARGET_DIR=$(TARGET)/lying-flush cargo test -p walrus-engine --features lying-flush --test cluster -- --exact --nocapture power_cuts::a_build_that_omits_one_fsync_loses_records
+	CARGO_TARGET_DIR=$(TARGET)/lying-flush cargo test -p walrus-engine --features lying-flush --test cluster -- --nocapture power_cuts::a_build_that_omits_one_fsync_loses_records
 else
 	CUTS=$(CUTS) SEED=$(SEED) DURABILITY=$(DURABILITY) $(SCENARIOS) --ignored --exact --nocapture power_cuts::random_power_cuts_violate_no_guarantee
 endif

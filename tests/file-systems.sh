@@ -36,7 +36,7 @@ for kind; do
   check "the store" -p walrus-store --lib
   check "one broker" -p walrus-engine --test broker -- --include-ignored storage::
   check "power cuts" -p walrus-engine --test cluster -- --include-ignored --test-threads=1 \
-    power_cuts::a_synced_record power_cuts::random_power_cuts_violate power_cuts::random_power_cuts_of_trickling
+    power_cuts::a_synced_record_survives power_cuts::random_power_cuts_violate power_cuts::random_power_cuts_of_trickling
   # Btrfs never overwrites a block, so its files are not reused.
   [ "$kind" = btrfs ] ||
     check "reused files" -p walrus-engine --test cluster -- --ignored power_cuts::random_power_cuts_of_reused_files

@@ -7,7 +7,7 @@ use walrus_store::{SegmentSpec, SplitPolicy, Store, StoreConfig};
 
 use crate::{RECORD, Table};
 
-/// Too large for the shared journal, which does not use the ring.
+/// Too large for the journal.
 const BATCH: [&[u8]; 128] = [RECORD; 128];
 /// A segment is deleted after this many writes, so that the kernel never throttles the writer for its dirty pages.
 const WRITES_PER_SEGMENT: u64 = 512;
@@ -26,7 +26,6 @@ pub fn measure(table: &mut Table) {
     for (durability, route, how) in [
         (Durability::PageCache, Route::Caller, "to the page cache with pwrite on the caller's thread"),
         (Durability::PageCache, Route::WriterThread, "to the page cache with pwrite on a writer thread"),
-        (Durability::PageCache, Route::Ring, "to the page cache through io_uring"),
         (Durability::Synced, Route::WriterThread, "synced with pwrite on a writer thread"),
         (Durability::Synced, Route::Ring, "synced through io_uring"),
     ] {

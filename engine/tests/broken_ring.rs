@@ -8,9 +8,9 @@ use std::thread;
 
 use walrus_common::types::{Durability, Epoch, PartitionId, SegmentUid};
 use walrus_store::{Segment, SegmentSpec, SplitPolicy, Store, StoreConfig, StoreError};
-use walrus_testkit::skipped;
+use walrus_testkit::{eventually, skipped};
 
-/// Too large for the shared journal, so it is written through the ring.
+/// Too large for the journal. After a failed round, the batch would still get its own fsync.
 const RECORD: &[u8] = &[7; 100_000];
 
 #[test]
@@ -20,10 +20,16 @@ fn a_broken_ring_poisons_only_the_segments_with_writes_in_flight() {
     if store.backend() != "io_uring" {
         return skipped("no io_uring here");
     }
-    let [before, during, after] = [1, 2, 3].map(|number| store.create(spec(number)));
-    append(&before).expect("the ring works");
-    // Wait until the thread sleeps. Otherwise it could notice the failure before it receives the write.
-    while !waits_in_kernel("walrus-uring") {
+    let [before, during, after, other] = [1, 2, 3, 4].map(|number| store.create(spec(number)));
+    // The first write reserves space for the next ones.
+    [&before, &during].into_iter().for_each(|segment| append(segment).expect("the ring works"));
+    // Wait until the journal has grown and the threads sleep. Otherwise the ring's thread could notice
+    // the failure before it receives the write.
+    eventually("the journal has its spare zones", || {
+        append(&other).expect("the ring works");
+        dir.path().join("journal").metadata().is_ok_and(|file| file.len() == 6 << 20)
+    });
+    while !are_asleep("walrus-commit") || !are_asleep("walrus-uring") {
         thread::yield_now();
     }
     break_rings();
@@ -44,7 +50,7 @@ fn spec(number: u64) -> SegmentSpec {
         uid: SegmentUid { partition_id: PartitionId(1), number },
         epoch: Epoch(1),
         durability: Durability::Synced,
-        segment_entries: 10,
+        segment_entries: 1_000_000,
         segment_bytes: 1 << 30,
     }
 }
@@ -58,12 +64,12 @@ fn append(segment: &Segment) -> Result<(), StoreError> {
     ended.recv_timeout(walrus_testkit::WAIT_TIMEOUT).expect("the write completes or fails")
 }
 
-/// Returns true if a thread with this name is sleeping.
-fn waits_in_kernel(name: &str) -> bool {
+/// Returns true if all threads with this name are sleeping.
+fn are_asleep(name: &str) -> bool {
     let tasks = std::fs::read_dir("/proc/self/task").expect("/proc");
-    tasks.filter_map(|entry| std::fs::read_to_string(entry.ok()?.path().join("stat")).ok()).any(|stat| {
+    tasks.filter_map(|entry| std::fs::read_to_string(entry.ok()?.path().join("stat")).ok()).all(|stat| {
         // "pid (name) state ..."
-        stat.contains(&format!("({name}) S"))
+        !stat.contains(&format!("({name})")) || stat.contains(&format!("({name}) S"))
     })
 }
 

@@ -32,7 +32,6 @@ KINDS = [
     Kind("store.json", r"store\.json"),
     Kind("fences", "fences"),
     Kind("journal", "journal", is_dispensable=True),
-    Kind("writeback-0, -1", r"writeback-\d", is_dispensable=True),
     Kind("open-segments", "open-segments", is_dispensable=True),
     Kind("LOCK", "LOCK", is_dispensable=True),
     Kind("*.spare", r".*\.spare", is_dispensable=True),

@@ -61,7 +61,7 @@ class Cluster(local_cluster.Cluster):
 
     def flags(self, node: Node) -> list[str]:
         return [*super().flags(node), "--remote-storage", self.url, "--remote-delete-delay-ms", "1s",
-                "--monitor-check-ms", "200ms", "--balance-delay-ms", "1h"]
+                "--monitor-check-ms", "200ms", "--balance-delay-ms", "1h", "--default-durability", "page-cache"]
 
     def launcher(self, node: Node) -> list[str]:
         return UNPRIVILEGED

@@ -19,7 +19,6 @@ from tests.support import require
 BLOCKED_AFTER_S = 3
 # The sweeper deletes within two of the nodes' `--remote-delete-delay-ms`.
 SWEEPS_S = 2.5
-JOURNALS = ["journal", "writeback-0", "writeback-1"]
 
 
 @dataclass(frozen=True)
@@ -78,8 +77,8 @@ class Cell:
     def may_look_intact(self) -> bool:
         """Returns true if no check can see the damage. The other rules then show that nothing is lost."""
         if self.fixture.crashes and self.kind.pattern.endswith(r"\.seg") and not self.kind.in_bucket:
-            # The check reads a segment as the next start will, with the journals' copies of its batches.
-            return self.has_all_batches(b"".join(read(self.victim.data / name) for name in JOURNALS))
+            # The check reads a segment as the next start will, with the journal's copies of its batches.
+            return self.has_all_batches(read(self.victim.data / "journal"))
         # No checksum covers the padding of an object, or most of store.json.
         is_unchecked = self.how == "one bit" and self.kind.name.startswith(("object", "store.json"))
         return (self.how == "older" or is_unchecked) and self.has_all_batches()

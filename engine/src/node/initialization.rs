@@ -105,6 +105,7 @@ async fn initialize(broker: &Arc<Broker>) -> Result<(), NodeError> {
     // the defaults of its previous run. An error is ignored here, because `defaults::run` reports it.
     let _ = defaults::announce(broker, &defaults::from_flags(&broker.context.config)?).await;
     declared::create(broker).await?;
+    broker.upgrade_store().await;
 
     let alone = broker.context.metadata.view(|state| state.nodes.len() <= 1);
     if alone {

@@ -66,7 +66,7 @@ fn topics_are_listed_and_described_with_their_records_and_settings() {
     cli.ok("append orders/10 a b c");
     cli.ok("group seek billing --create --topic orders --to first");
     let listed = cli.ok("topic list");
-    assert_eq!(listed[0], "TOPIC PARTITIONS REPLICAS RECORDS SIZE RETENTION");
+    assert_eq!(listed[0], "TOPIC PARTITIONS REPLICAS RECORDS SIZE DURABILITY RETENTION");
     assert!(listed[1].starts_with("orders 12 1 3 ") && listed[1].ends_with(" 7d or 10.0 GiB per partition"));
     assert_eq!(column(&cli.json("topic list"), "topic"), json!(["orders"]));
     assert_eq!(column(&cli.json("topic list --internal"), "topic"), json!(["__consumer_offsets", "orders"]));
@@ -116,7 +116,7 @@ fn a_node_reports_its_settings_with_their_sources() {
 
 #[test]
 fn alter_changes_everything_or_nothing() {
-    let broker = Broker::start();
+    let broker = Broker::start_with(&["--default-durability", "page-cache"]);
     let cli = Cli::of(&broker);
     cli.ok("topic create t -p 2 --retention 1h --durability synced");
     let before = cli.json("topic describe t");
@@ -138,11 +138,30 @@ fn alter_changes_everything_or_nothing() {
 
 #[test]
 fn a_durability_that_cannot_be_applied_is_an_error() {
-    let broker = Broker::start_with(&["--default-durability", "synced"]);
+    let broker = Broker::start();
     let cli = Cli::of(&broker);
-    cli.fails("topic create t --durability page-cache", 1, "register t durability=page-cache");
     cli.ok("topic create t");
     cli.fails("topic alter t --durability page-cache", 1, "nothing was changed");
+    cli.fails("topic alter t --config walrus.durability=page-cache", 1, "only a new topic");
+    cli.fails("topic create u --config walrus.durability=memory", 1, "page-cache");
+}
+
+#[test]
+fn only_a_topic_that_asks_for_it_can_lose_records_and_is_shown_until_it_is_changed() {
+    let broker = Broker::start();
+    let cli = Cli::of(&broker);
+    cli.ok("topic create by-default");
+    cli.ok("register by-text");
+    cli.ok("topic alter by-text --config flush.messages=9223372036854775807");
+    cli.ok("topic create fast --durability page-cache");
+    let durabilities = || cli.ok("topic list")[1..].iter().map(|row| row.contains(" page-cache ")).collect::<Vec<_>>();
+    assert_eq!(durabilities(), [false, false, true]);
+    assert_eq!(cli.json("cluster status")["page_cache_topics"], json!({ "count": 1, "examples": ["fast"] }));
+    assert!(cli.ok("cluster status").iter().any(|line| line.contains("power cut") && line.contains("fast")));
+
+    cli.ok("topic alter fast --durability synced");
+    assert_eq!(durabilities(), [false; 3]);
+    assert_eq!(cli.json("cluster status")["page_cache_topics"]["count"], 0);
 }
 
 #[test]

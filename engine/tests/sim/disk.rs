@@ -251,9 +251,6 @@ impl Disk for SimDisk {
                 state.flushed.insert(name.clone(), old);
             }
         }
-        if position == 0 && name.starts_with("writeback-") {
-            trace::note(format!("n{}", self.node), format!("{name} gets its first round"));
-        }
         if position >= DATA_START {
             state.written.insert(name.clone(), sim::elapsed());
         }

@@ -301,7 +301,9 @@ impl Plan {
             | Bug::FinishedBeforeDeadLetter
             | Bug::RepliedBeforeCommit
             | Bug::ReturnIgnoresToken => &[Feature::Retention, Feature::ShareGroup],
-            Bug::FailureNeverEnds | Bug::FailureNotReported => &[Feature::Retention, Feature::Settings],
+            Bug::FailureNeverEnds | Bug::FailureNotReported | Bug::RangeNotRecorded => {
+                &[Feature::Retention, Feature::Settings]
+            }
             _ => &[Feature::Settings],
         };
         let can_show = match bug {
@@ -309,6 +311,7 @@ impl Plan {
             // Only with two replicas does one response tell where the segment ends.
             Bug::CopiedBeforeAllReplied => self.away.is_some() && !self.limits.three_nodes,
             Bug::CopiesSharePosition | Bug::CrashForgotten => self.has_topic(Durability::PageCache),
+            Bug::RangeNotRecorded => self.has_topic(Durability::Synced),
             Bug::JournalNotReplayed => self.limits.power && self.has_topic(Durability::Synced),
             Bug::HighWatermarkByLeaseOnly
             | Bug::LeaseFromReply

@@ -60,8 +60,9 @@ fn is_enabled(mechanism: Mechanism, seed: u64) -> bool {
     let deletes_segments = features.has_any([Feature::Retention, Feature::Compaction, Feature::Tiering]);
     let has_group = features.has_any([Feature::ClassicGroup, Feature::ConsumerGroup, Feature::ShareGroup]);
     match mechanism {
-        Mechanism::Journal => plan.has_topic(Durability::Synced),
-        Mechanism::WritebackJournal => plan.has_topic(Durability::PageCache),
+        Mechanism::Journal | Mechanism::LargeWrite | Mechanism::TailRead => plan.has_topic(Durability::Synced),
+        Mechanism::DurableRange => plan.has_topic(Durability::Synced) && deletes_segments,
+        Mechanism::JournalCopy => plan.has_topic(Durability::PageCache),
         Mechanism::FileReuse => plan.has_topic(Durability::PageCache) && deletes_segments,
         Mechanism::DeferredFsync => plan.has_topic(Durability::PageCache) && has_group,
         Mechanism::MoveForPressure => has_false_pressures(seed),

@@ -1,13 +1,41 @@
 //! Raises the cluster's feature level. See [`walrus_common::level`].
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use walrus_common::level::Level;
+use walrus_common::platform::exec;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{Command, Outcome};
 
 use super::Broker;
 
+/// How often a node checks whether the level allows the newest format of its store.
+const FORMAT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Upgrades the store's format once the cluster's level rules out a return to an earlier release.
+pub async fn upgrade_store_when_allowed(broker: Arc<Broker>) {
+    while !broker.upgrade_store().await {
+        tokio::select! {
+            () = broker.context.shutdown.stopping() => return,
+            () = tokio::time::sleep(FORMAT_CHECK_INTERVAL) => {}
+        }
+    }
+    broker.context.shutdown.stopping().await;
+}
+
 impl Broker {
+    /// Upgrades the store's format if the level allows it. Returns true if the store has the newest format.
+    pub async fn upgrade_store(&self) -> bool {
+        if self.context.metadata.level() < Level::SYNCED_REUSE {
+            return false;
+        }
+        let store = self.log.store().clone();
+        let Ok(upgraded) = exec::spawn_blocking(move || store.upgrade_format()).await else { return false };
+        upgraded.inspect_err(|error| tracing::warn!(%error, "failed to upgrade the store's format; will retry")).is_ok()
+    }
+
     /// Raises the cluster's level, and returns the previous and the new one.
     ///
     /// The default is the highest level that *any* node supports. If a rolling upgrade is incomplete, the request

@@ -19,7 +19,7 @@ pub mod forward;
 #[cfg(test)]
 mod golden;
 mod group_admin;
-mod level;
+pub mod level;
 mod losses;
 pub mod mirrors;
 mod mutation_limits;

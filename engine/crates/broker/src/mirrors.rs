@@ -8,7 +8,7 @@ use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{Command, ConfigChange, Mirror, State, TopicConfig, TopicInfo};
 use walrus_partitions::append::mirror::{lost_records, promoted};
 
-use super::settings::{self, Change};
+use super::settings::Change;
 use super::{Broker, topics};
 
 /// Maximum length of the text that identifies a source.
@@ -36,7 +36,7 @@ pub async fn create(
     if broker.log.partitions().get(name).is_none() {
         broker.check_segment_limits(session, settings)?;
         let defaults = broker.setting_defaults();
-        let mut config = settings::alter(defaults.new_topic(defaults.for_kafka(settings)), changes, &defaults)?;
+        let mut config = defaults.create(defaults.for_kafka(settings), changes)?;
         config.owner = session.owner().map(str::to_owned);
         config.mirror = Some(Box::new(Mirror { source: source.to_owned(), promoted: false }));
         if topics::propose_creation(broker, name, config).await? {

@@ -129,7 +129,7 @@ pub async fn create(
     broker.log.catch_up().await?;
 
     let defaults = broker.setting_defaults();
-    let requested = settings::alter(defaults.new_topic(defaults.for_kafka(settings)), changes, &defaults)?;
+    let requested = defaults.create(defaults.for_kafka(settings), changes)?;
     let requested = TopicConfig { owner: user.map(str::to_owned), ..requested };
     if is_internal(name) {
         settings::tiering::check_internal(name, &requested)?;

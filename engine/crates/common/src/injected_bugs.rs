@@ -122,8 +122,10 @@ pub enum Bug {
     UnknownOutcomeResent,
     /// The start after a crash does not replay the shared journal.
     JournalNotReplayed,
-    /// The writeback journal gives all batches of a copy the position of the first, so replay overwrites that one.
+    /// Writeback gives all batches of a copy the position of the first, so replay overwrites that one.
     CopiesSharePosition,
+    /// A synced write to a reused file is acknowledged although the journal lacks its range.
+    RangeNotRecorded,
 }
 
 /// All bugs, with their command-line names.
@@ -186,6 +188,7 @@ pub const ALL: &[(&str, Bug)] = &[
     ("unknown-outcome-resent", Bug::UnknownOutcomeResent),
     ("journal-not-replayed", Bug::JournalNotReplayed),
     ("copies-share-position", Bug::CopiesSharePosition),
+    ("range-not-recorded", Bug::RangeNotRecorded),
 ];
 
 #[cfg(feature = "sim")]

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | 6 | 0.6.0 |
 //! | 7 | 0.7.0 |
+//! | 8 | Unreleased: [`Level::SYNCED_REUSE`] |
 //!
 //! *Invariant:* stored data of every level from [`Level::FIRST`] on opens. A node never sends or writes less than its
 //! lowest supported level, and talks to no node that lacks that level. It therefore raises a cluster that it finds at a
@@ -33,6 +34,8 @@ impl Level {
     pub const EMPTY: Level = Level(1);
     /// The lowest level whose stored data opens.
     pub const FIRST: Level = Level(6);
+    /// Synced segments reuse expired files, which needs store format 7.
+    pub const SYNCED_REUSE: Level = Level(8);
 }
 
 impl Default for Level {
@@ -57,7 +60,7 @@ pub struct Levels {
 
 impl Levels {
     /// The levels that this release supports. They must include the highest level of the previous release.
-    pub const SUPPORTED: Levels = Levels { min: Level(7), max: Level(7) };
+    pub const SUPPORTED: Levels = Levels { min: Level(7), max: Level(8) };
 
     /// Returns the range that a node with these levels registers. It includes the levels that the node can only raise,
     /// because a cluster rejects a registration that lacks its current level.

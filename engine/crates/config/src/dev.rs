@@ -4,7 +4,8 @@
 pub(crate) const FOR_TESTS: &[(&str, &str)] = &[
     ("log", "warn,openraft=off"),
     ("temporary-data", "true"),
-    // Saves the fsyncs, and the 64 MiB journal that the first synced write creates. A killed process loses nothing.
+    // These save the fsyncs. A killed process loses nothing.
+    ("default-durability", "page-cache"),
     ("internal-durability", "page-cache"),
     // Lets a test use the topic settings of production.
     ("any-replication-factor", "true"),

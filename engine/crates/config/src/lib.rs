@@ -234,7 +234,8 @@ pub struct Config {
     /// existing topics too, once all nodes have the same defaults.
     #[arg(long = "topic-default", value_name = "NAME=VALUE", help_heading = TOPICS)]
     pub topic_defaults: Vec<TopicDefault>,
-    /// Default durability of new topics: `page-cache` acknowledges writes before fsync, `synced` after it.
+    /// Default durability of new topics: `synced` acknowledges writes after their fsync. `page-cache` does so before it,
+    /// and a power cut can then take acknowledged records.
     #[arg(long, value_name = "LEVEL", help_heading = TOPICS)]
     #[arg(default_value_t = Config::default().default_durability)]
     pub default_durability: Durability,
@@ -401,7 +402,7 @@ impl Default for Config {
             kafka_auto_create: true,
             kafka_partitions: 1,
             topic_defaults: Vec::new(),
-            default_durability: Durability::PageCache,
+            default_durability: Durability::Synced,
             internal_durability: Durability::Synced,
             any_replication_factor: false,
             segment_entries: 1_000_000,

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use walrus_store::StoreError;
-use walrus_store::format::STORE_VERSION;
+use walrus_store::format::{STORE_VERSION, STORE_VERSION_MIN};
 
 /// An error from a [`Log`](crate::Log) or one of its topics.
 #[derive(Debug, thiserror::Error)]
@@ -30,9 +30,9 @@ pub enum Error {
     },
     /// The directory has the format of an earlier or a later release. Nothing in it was changed.
     #[error(
-        "{path} has store format {found}, but this library reads only format {STORE_VERSION}. No file was changed. \
-         Read the records with the release that wrote them, and append them to a log in a new directory; see \
-         docs/operating.md#upgrades"
+        "{path} has store format {found}, but this library reads only formats {STORE_VERSION_MIN} to {STORE_VERSION}. No \
+         file was changed. Read the records with the release that wrote them, and append them to a log in a new \
+         directory; see docs/operating.md#upgrades"
     )]
     UnsupportedFormat {
         /// The file that records the format.

@@ -29,7 +29,7 @@
 //!
 //! A record is *acknowledged* once it is stored with the log's [`Durability`]. [`Topic::append`] returns only then.
 //!
-//! 1. An acknowledged record survives a crash of the process. It survives a power failure if the durability is
+//! 1. An acknowledged record survives a crash of the process. It survives a power failure with the default,
 //!    [`Durability::Synced`], or if [`Log::sync`] or [`Log::close`] has succeeded since.
 //! 2. A read returns only acknowledged records, in order and unchanged. Damage is reported as [`Error::Corrupt`].
 //! 3. A batch gets consecutive offsets, and a crash keeps either all of it or none.
@@ -42,9 +42,9 @@
 //! After a failed write or fsync, for example on a full disk, the topic rejects appends until the log is opened again.
 //! Reads, retention and deletion still work.
 //!
-//! With [`Durability::PageCache`], the bytes of deleted records can stay in the directory for some minutes, although
-//! they cannot be read. A busy topic overwrites the files of deleted segments, which take at most a quarter of the free
-//! space meanwhile, and small writes to hundreds of topics are copied to a journal so that they share an fsync.
+//! The bytes of deleted records can stay in the directory for some minutes, although they cannot be read. A busy topic
+//! overwrites the files of deleted segments, which take at most a quarter of the free space meanwhile, and small writes
+//! are copied to a journal so that they share an fsync.
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod appender;

@@ -22,7 +22,7 @@ pub(crate) const SEGMENT_OFFSETS_MAX: u64 = SEGMENT_RECORDS_MAX + WRITE_BUFFER_B
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// When a record is acknowledged. Default: [`Durability::PageCache`].
+    /// When a record is acknowledged. Default: [`Durability::Synced`].
     pub durability: Durability,
     /// Size in bytes at which a topic rolls over to a new segment file. Default 1 GiB.
     pub segment_bytes: u64,
@@ -47,7 +47,7 @@ impl Default for Options {
     fn default() -> Self {
         let store = StoreConfig::new("");
         Options {
-            durability: Durability::PageCache,
+            durability: Durability::Synced,
             segment_bytes: 1 << 30,
             segment_records: 1_000_000,
             retention_bytes: None,

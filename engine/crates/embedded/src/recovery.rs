@@ -52,6 +52,9 @@ pub(crate) fn open(dir: &Path, options: Options) -> Result<Shared, Error> {
     store.sync(&[]).map_err(Error::from_store)?;
     let manifest = Arc::new(ManifestFile::create(path, manifest)?);
     store.begun(None);
+    if options.durability == Durability::Synced {
+        store.upgrade_format().map_err(Error::from_store)?;
+    }
 
     // The remaining files belong to deleted topics.
     files_by_topic.into_values().flatten().try_for_each(|uid| store.remove(uid)).map_err(Error::from_store)?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use walrus_common::types::SegmentUid;
 
-use crate::format::STORE_VERSION;
+use crate::format::{STORE_VERSION, STORE_VERSION_MIN};
 
 /// An error from the store. It is `Clone` because one failed write is reported to many waiters.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -97,8 +97,8 @@ pub enum StoreError {
     },
     /// The directory has a format that this release does not know. Nothing in it was changed.
     #[error(
-        "{path} has store format {found}, but this release reads only format {STORE_VERSION}. No file was changed. Run \
-         the release that has written this directory; see docs/operating.md#upgrades"
+        "{path} has store format {found}, but this release reads only formats {STORE_VERSION_MIN} to {STORE_VERSION}. No \
+         file was changed. Run the release that has written this directory; see docs/operating.md#upgrades"
     )]
     UnknownFormat {
         /// Path of `store.json`.

@@ -346,6 +346,11 @@ fn storage(out: &mut Scrape, broker: &BrokerMetrics, log: &Log) {
         broker.writeback_backlog_bytes,
     );
     out.counter("walrus_reused_files_total", "Segments that overwrote an expired file", log.store().reused_files());
+    out.counter(
+        "walrus_direct_write_bytes_total",
+        "Synced records that were written past the page cache",
+        log.store().health().direct_bytes.load(Ordering::Relaxed),
+    );
     out.gauge(
         "walrus_unreadable_replicas",
         "Replicas of open segments that this node cannot read",

@@ -81,6 +81,8 @@ fn a_broker_starts_on_a_full_disk_serves_reads_and_frees_space_by_deletion() {
     assert_eq!(client.call("REGISTER t"), "OK");
     assert_eq!(client.call("PUT t first"), "OK");
     fill_topic(&mut client, "t");
+    // A clean shutdown frees the space of the journal.
+    broker.restart();
     disk.fill(usize::MAX).expect("the disk is filled");
     for _ in 0..2 {
         broker.restart();

@@ -46,7 +46,7 @@ fn a_caught_up_reader_gets_every_new_record_and_the_gap_is_reported() {
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
     let mut client = RawClient::connect(broker.address);
-    assert_eq!(client.call("REGISTER t"), "OK");
+    assert_eq!(client.call("REGISTER t durability=page-cache"), "OK");
     put_all(&mut client, "t", 0..300);
     (0..300).for_each(|record| assert_eq!(client.call("GET t g"), format!("OK {record}")));
     eventually("the cursor is checkpointed", || committed(&mut client, "t", "g") == Some(300));
@@ -78,7 +78,7 @@ fn offsets_are_not_reused_after_a_loss_on_a_mount_that_could_not_be_identified()
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
     let mut client = RawClient::connect(broker.address);
-    assert_eq!(client.call("REGISTER t"), "OK");
+    assert_eq!(client.call("REGISTER t durability=page-cache"), "OK");
     put_all(&mut client, "t", 0..10);
     drop(broker);
     lose_segments(dir.path(), 0);
@@ -99,7 +99,7 @@ fn offset_after_a_reboot(count: usize, kept: usize) -> u64 {
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
     let mut client = RawClient::connect(broker.address);
-    assert_eq!(client.call("REGISTER t"), "OK");
+    assert_eq!(client.call("REGISTER t durability=page-cache"), "OK");
     for _ in 0..10 {
         assert!(client.call(append_body("t", &vec![&b"x"[..]; count / 10])).starts_with("OK"));
     }
@@ -124,7 +124,7 @@ fn a_lost_sealed_segment_is_skipped_and_reported_with_exact_offsets() {
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
     let mut client = RawClient::connect(broker.address);
-    assert_eq!(client.call("REGISTER t segment_entries=50"), "OK");
+    assert_eq!(client.call("REGISTER t segment_entries=50 durability=page-cache"), "OK");
     put_all(&mut client, "t", 0..120);
     drop(broker);
     lose_segments(dir.path(), 1);
@@ -180,7 +180,7 @@ fn no_loss_is_reported_for_topics_that_were_idle_or_empty() {
     let broker = Broker::start_in(dir.path(), &["--flush-interval-ms", "50"]);
     let mut client = RawClient::connect(broker.address);
     for topic in ["empty", "idle"] {
-        assert_eq!(client.call(format!("REGISTER {topic}")), "OK");
+        assert_eq!(client.call(format!("REGISTER {topic} durability=page-cache")), "OK");
     }
     put_all(&mut client, "idle", 0..10);
     eventually("both replicas have a clean marker", || all_have_clean_markers(dir.path(), 2));

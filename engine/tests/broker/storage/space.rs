@@ -27,9 +27,9 @@ fn records_can_use_the_space_that_idle_partitions_have_preallocated() {
         assert_eq!(client.call(format!("REGISTER {topic}")), "OK");
     }
     assert!(idle.iter().all(|topic| put(&mut client, topic, 16_000)), "3 MB fill the disk");
-    // The metadata takes about 10 MiB, the idle files 4 MiB and the reserve 3.2 MiB.
+    // The metadata takes about 10 MiB, the idle files and the journal 4 MiB each, and the reserve 3.2 MiB.
     let stored_mib = (0..64).take_while(|_| put(&mut client, "busy", MIB)).count();
-    assert!((42..=50).contains(&stored_mib), "{stored_mib} MiB were stored");
+    assert!((38..=50).contains(&stored_mib), "{stored_mib} MiB were stored");
     assert!(idle.iter().all(|topic| client.fetch_all(topic, 0).len() == 1));
 }
 
@@ -38,7 +38,11 @@ fn an_empty_partition_has_no_file_and_one_byte_takes_a_few_blocks() {
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &[]);
     let mut client = RawClient::connect(broker.address);
-    for topic in ["cached partitions=20", "synced partitions=20 durability=synced", "full segment_entries=1"] {
+    for topic in [
+        "cached partitions=20 durability=page-cache",
+        "synced partitions=20",
+        "full segment_entries=1 durability=page-cache",
+    ] {
         assert_eq!(client.call(format!("REGISTER {topic}")), "OK");
     }
     assert!(["cached/3", "synced/3", "full"].iter().all(|topic| put(&mut client, topic, 1)));
@@ -53,11 +57,11 @@ fn an_empty_partition_has_no_file_and_one_byte_takes_a_few_blocks() {
 
 /// Filling all of it would hold up that write for seconds on a slow disk, which would then count as stalled.
 #[test]
-fn the_first_synced_write_fills_only_one_step_of_the_journal() {
+fn the_first_synced_write_fills_only_a_few_zones_of_the_journal() {
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &[]);
     let mut client = RawClient::connect(broker.address);
     assert_eq!(client.call("REGISTER t durability=synced"), "OK");
     assert!(put(&mut client, "t", 1));
-    assert_eq!(std::fs::metadata(dir.path().join("journal")).expect("exists").len(), MIB as u64);
+    assert!(std::fs::metadata(dir.path().join("journal")).expect("exists").len() <= 6 * MIB as u64);
 }

@@ -17,7 +17,7 @@ fn a_heavy_producer_waits_for_writeback_and_a_quiet_one_does_not() {
     let broker = TestBroker::start_as(|config| config.writeback_backlog_bytes = Some(LIMIT_BYTES), platform);
     let (mut heavy, mut quiet) = (broker.client(), broker.client());
     for topic in ["heavy", "quiet"] {
-        assert_eq!(quiet.call(format!("REGISTER {topic}")), "OK");
+        assert_eq!(quiet.call(format!("REGISTER {topic} durability=page-cache")), "OK");
     }
     let mut observer = broker.client();
     let mut backlog_bytes =

@@ -25,7 +25,10 @@ const DISK: DiskSize = DiskSize::bytes(768 << 20);
 
 /// Starts nodes that can lose power. Returns `None` without the privileges for that.
 fn start(nodes: u64, flags: &[&str]) -> Option<(Cluster, Cli)> {
-    let mut cluster = Cluster::prepare_here(nodes, &[&[FAILOVER, "--flush-interval-ms", "3600000"], flags].concat());
+    let mut cluster = Cluster::prepare_here(
+        nodes,
+        &[&[FAILOVER, "--flush-interval-ms", "3600000", "--default-durability", "page-cache"], flags].concat(),
+    );
     cluster.ids().into_iter().all(|id| cluster.node_mut(id).put_on_machine(DISK)).then_some(())?;
     cluster.start_all_fresh();
     let cli = cli_of(&cluster);

@@ -24,7 +24,7 @@ fn lose_newest(data_dir: &Path) {
 #[test]
 fn a_power_failure_of_all_nodes_reports_the_lost_offsets() {
     let mut cluster = Cluster::start_with(3, &[FAILOVER, "--flush-interval-ms", "3600000"]);
-    cluster.register("t", &["segment_entries=1500"]);
+    cluster.register("t", &["segment_entries=1500", "durability=page-cache"]);
     let load = Load::start(&cluster, "t");
     load.wait_acked(4_000);
     cluster.ids().iter().for_each(|id| cluster.node_mut(*id).kill());

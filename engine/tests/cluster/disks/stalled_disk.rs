@@ -67,7 +67,8 @@ fn a_node_whose_disk_works_off_a_long_queue_does_not_give_up() {
     }
     let disk = &disks[BUSY as usize - 1];
     cluster.start_all_fresh();
-    let topic = cluster.register_led_by(&["replicas=1", "rotate=never"], |leader| leader == BUSY);
+    let topic =
+        cluster.register_led_by(&["replicas=1", "rotate=never", "durability=page-cache"], |leader| leader == BUSY);
     // Throttle first, so that the backlog remains even if the kernel starts to write it early.
     disk.set_speed(10 << 20).expect("the disk is throttled");
     let mut client = cluster.client(BUSY);

@@ -38,6 +38,23 @@ fn a_synced_record_survives_a_power_cut() {
     assert_eq!((report.lost, report.false_reports, report.violations), (0, Vec::new(), Vec::new()));
 }
 
+#[test]
+#[cfg(not(feature = "lying-flush"))]
+#[ignore = "slow"]
+fn a_synced_record_in_a_reused_file_survives_a_power_cut() {
+    let Some(report) = reused_files::run(1, 2, 1, Durability::Synced) else { return };
+    assert_eq!((report.lost, report.violations), (0, Vec::new()));
+}
+
+/// A large write is durable by itself, but a reused file ends with the last range that the journal has fsynced.
+#[test]
+#[cfg(feature = "lying-flush")]
+fn a_build_that_omits_one_fsync_loses_records_of_reused_files() {
+    let Some(report) = reused_files::run(1, 6, 1, Durability::Synced) else { return };
+    println!("of {} acknowledged records {} are lost: {:?}", report.acked, report.lost, report.violations.first());
+    assert!(report.lost > 0);
+}
+
 /// The negative control: if this build lost nothing, the other power-cut tests would prove nothing.
 #[test]
 #[cfg(feature = "lying-flush")]
@@ -58,11 +75,12 @@ fn random_power_cuts_violate_no_guarantee() {
 fn random_power_cuts_of_reused_files_lose_and_revive_nothing() {
     let cuts: u64 = from_env("CUTS").unwrap_or(20);
     let seed = from_env("SEED").unwrap_or(1);
-    for (nodes, cuts) in [(1, cuts - cuts / 4), (3, cuts / 4)] {
-        let Some(report) = reused_files::run(nodes, cuts, seed) else { return };
+    let runs = [Durability::Synced, Durability::PageCache].map(|it| [(it, 1, cuts - cuts / 4), (it, 3, cuts / 4)]);
+    for (durability, nodes, cuts) in runs.into_iter().flatten() {
+        let Some(report) = reused_files::run(nodes, cuts, seed, durability) else { return };
         let run::Report { acked, lost, violations, .. } = report;
         println!(
-            "nodes {nodes}, cuts {cuts}, acknowledged records {acked}, lost {lost}, violations {}",
+            "{durability}, nodes {nodes}, cuts {cuts}, acknowledged records {acked}, lost {lost}, violations {}",
             violations.len()
         );
         assert_eq!(violations, Vec::<String>::new());

@@ -1,7 +1,7 @@
 //! Power cuts while a segment overwrites an expired file.
 //!
-//! Two topics take large records and keep few of them. The expired files of both are reused, by the page-cache topic
-//! only. The store's own tests add old bytes that imitate the new segment's batches.
+//! A topic takes mostly large records and keeps few of them. The store's own tests add old bytes that imitate the new
+//! segment's batches.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,7 +26,7 @@ const SEGMENT_BYTES: u64 = 17 << 20;
 /// A topic and what was acknowledged to its one producer.
 struct Topic {
     durability: Durability,
-    /// The number of the next record. Each record consists of its number, and no two topics share one.
+    /// The number of the next record. Each record consists of its number.
     next_number: u64,
     /// The numbers of the records that were acknowledged since the last check, by offset.
     acked: BTreeMap<u64, u64>,
@@ -35,7 +35,7 @@ struct Topic {
 }
 
 /// Cuts the power of all `nodes` that many times. Returns `None` if the process lacks the required privileges.
-pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
+pub fn run(nodes: u64, cuts: u64, seed: u64, durability: Durability) -> Option<Report> {
     let mut cluster =
         Cluster::prepare_here(nodes, &[FAILOVER, BALANCER, "--flush-interval-ms", "500", "--monitor-check-ms", "500"]);
     let ids = cluster.ids();
@@ -43,8 +43,7 @@ pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
         return None;
     }
     cluster.start_all_fresh();
-    let mut topics =
-        [Topic::new(&cluster, Durability::PageCache, 1), Topic::new(&cluster, Durability::Synced, 1 << 32)];
+    let mut topic = Topic::new(&cluster, durability);
     let address = cluster.node(1).client_address();
     let mut rng = Rng(seed);
     let mut report = Report { cuts, ..Report::default() };
@@ -53,15 +52,21 @@ pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
         // These cuts show that an fsync makes the records of a reused file durable.
         let is_quiet = cut % 4 == 1;
         let stop = AtomicBool::new(false);
-        let acked = [AtomicU64::new(0), AtomicU64::new(0)];
+        let acked = AtomicU64::new(0);
+        // A partition that has been read lately is written through the page cache.
+        let is_direct = durability == Durability::Synced && cut % 2 == 0;
+        if is_direct && cut > 0 {
+            ids.iter().for_each(|id| cluster.node_mut(*id).kill());
+            ids.iter().for_each(|id| cluster.start_node(*id));
+        }
         std::thread::scope(|scope| {
+            let has = |counter: &str| ids.iter().any(|id| count(&cluster, *id, counter) > 0);
             let _stop = SetOnDrop(&stop);
-            for (topic, acked) in topics.iter_mut().zip(&acked) {
-                scope.spawn(|| topic.produce(&address, acked, &stop));
-            }
-            eventually("a file is reused", || ids.iter().any(|id| reused_files(&cluster, *id) > 0));
-            let target = acked[0].load(Ordering::Relaxed) + rng.below(SEGMENT_BYTES / RECORD_BYTES as u64);
-            eventually("the segment grows", || acked[0].load(Ordering::Relaxed) >= target);
+            scope.spawn(|| topic.produce(&address, &acked, &stop));
+            eventually("a file is reused", || has("walrus_reused_files_total "));
+            eventually("the page cache is bypassed", || !is_direct || has("walrus_direct_write_bytes_total "));
+            let target = acked.load(Ordering::Relaxed) + rng.below(SEGMENT_BYTES / RECORD_BYTES as u64);
+            eventually("the segment grows", || acked.load(Ordering::Relaxed) >= target);
             if is_quiet {
                 stop.store(true, Ordering::Relaxed);
                 std::thread::sleep(SURELY_FLUSHED);
@@ -70,7 +75,7 @@ pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
         });
         ids.iter().for_each(|id| cluster.start_node(*id));
         cluster.wait_healthy();
-        topics.iter_mut().for_each(|topic| topic.check(&cluster, is_quiet, &mut report));
+        topic.check(&cluster, is_quiet, &mut report);
     }
     Some(report)
 }
@@ -84,24 +89,25 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-fn reused_files(cluster: &Cluster, id: u64) -> u64 {
+fn count(cluster: &Cluster, id: u64, counter: &str) -> u64 {
     let (_, metrics) = cluster.node(id).admin_get("/metrics").unwrap_or_default();
-    metrics.lines().find_map(|line| line.strip_prefix("walrus_reused_files_total ")?.parse().ok()).unwrap_or(0)
+    metrics.lines().find_map(|line| line.strip_prefix(counter)?.parse().ok()).unwrap_or(0)
 }
 
 fn record(number: u64) -> Vec<u8> {
-    number.to_le_bytes().repeat(RECORD_BYTES / 8)
+    // A small one goes through the journal.
+    number.to_le_bytes().repeat(if number.is_multiple_of(7) { 100 } else { RECORD_BYTES / 8 })
 }
 
 impl Topic {
-    fn new(cluster: &Cluster, durability: Durability, first_number: u64) -> Self {
+    fn new(cluster: &Cluster, durability: Durability) -> Self {
         let settings = [
             format!("durability={durability}"),
             format!("segment_bytes={SEGMENT_BYTES}"),
             format!("retention_bytes={}", 4 * SEGMENT_BYTES),
         ];
         cluster.register(&durability.to_string(), &settings.each_ref().map(String::as_str));
-        Topic { durability, next_number: first_number, acked: BTreeMap::new(), checked: (0, first_number - 1) }
+        Topic { durability, next_number: 1, acked: BTreeMap::new(), checked: (0, 0) }
     }
 
     fn produce(&mut self, address: &str, acked: &AtomicU64, stop: &AtomicBool) {

@@ -1,4 +1,4 @@
-//! Power cuts while so many partitions get small records that they share fsyncs through the writeback journal.
+//! Power cuts while so many partitions get small records that they share fsyncs through the journal.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -42,7 +42,7 @@ pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
         return None;
     }
     cluster.start_all_fresh();
-    cluster.register("t", &[&format!("partitions={PARTITIONS}")]);
+    cluster.register("t", &[&format!("partitions={PARTITIONS}"), "durability=page-cache"]);
     let mut partitions: Vec<Partition> =
         (0..PARTITIONS).map(|index| Partition { name: format!("t/{index}"), ..Partition::default() }).collect();
     let mut rng = Rng(seed);
@@ -51,8 +51,7 @@ pub fn run(nodes: u64, cuts: u64, seed: u64) -> Option<Report> {
     for _ in 0..cuts {
         eventually("the nodes share fsyncs", || {
             sweep(&cluster, &mut partitions, &mut number);
-            let has_journal = |id: &u64, name: &str| cluster.node(*id).data_dir().join(name).exists();
-            ids.iter().all(|id| has_journal(id, "writeback-0") || has_journal(id, "writeback-1"))
+            ids.iter().all(|id| cluster.node(*id).data_dir().join("journal").exists())
         });
         // A clean marker follows within fourteen flush intervals.
         let end = Instant::now() + 14 * FLUSH_INTERVAL + SURELY_FLUSHED + Duration::from_millis(rng.below(2_000));

@@ -13,7 +13,7 @@ use walrus_coordinators::internal_topic::is_internal;
 use walrus_metadata::state::{REPLICATION_FACTOR, TopicConfig, TopicDefaults};
 
 use super::table::{SETTINGS, number};
-use super::{Change, Defaults, alter, defaults};
+use super::{Change, Defaults, defaults};
 use crate::{Broker, RETRY_INTERVAL, topics};
 
 /// How long a creation waits for the seeds to join. The wait has a limit because a seed may have left for good.
@@ -38,8 +38,7 @@ pub fn check(node: &Config) -> Result<(), ConfigError> {
         if is_internal(&topic.name) {
             return Err(invalid(topic, "the broker creates this topic itself; remove the declaration"));
         }
-        alter(defaults.new_topic(TopicSettings::default()), &changes(topic), &defaults)
-            .map_err(|error| invalid(topic, &error.text))?;
+        defaults.create(TopicSettings::default(), &changes(topic)).map_err(|error| invalid(topic, &error.text))?;
     }
     Ok(())
 }

@@ -20,7 +20,9 @@ use std::collections::HashSet;
 use walrus_common::types::{Durability, REPLICAS_DEFAULT, Rotation, TopicSettings};
 use walrus_config::Config;
 use walrus_context::error::{BrokerError, ErrorKind};
-use walrus_metadata::state::{REPLICATION_FACTOR, SEGMENT_BYTES, SettingValues, TopicConfig, TopicDefaults};
+use walrus_metadata::state::{
+    DURABILITY, REPLICATION_FACTOR, SEGMENT_BYTES, SettingValues, TopicConfig, TopicDefaults,
+};
 
 pub use self::kind::Kind;
 use self::kind::items;
@@ -127,6 +129,18 @@ impl Defaults<'_> {
         config
     }
 
+    /// Like [`Defaults::new_topic`], with the `changes` of a Kafka client's request.
+    pub(crate) fn create(&self, settings: TopicSettings, changes: &[Change<'_>]) -> Result<TopicConfig, BrokerError> {
+        let chosen = changes.iter().find(|change| change.name == DURABILITY);
+        // `alter` rejects an invalid value.
+        let durability = chosen.and_then(|change| change.value?.trim().to_lowercase().parse().ok());
+        alter(
+            self.new_topic(TopicSettings { durability: durability.or(settings.durability), ..settings }),
+            changes,
+            self,
+        )
+    }
+
     /// Adds the default rotation of a topic that a Kafka client creates.
     ///
     /// With one replica, every node that a partition visits is one more whose loss takes a part of it, and `Metadata`
@@ -169,7 +183,11 @@ pub(crate) fn alter(
         };
         let current = setting.value(&config, defaults).text;
         let value = setting.changed(change, &current, defaults.node, defaults.racks.as_ref())?;
-        setting.store(&mut config, value.as_deref(), defaults.node);
+        if setting.name != DURABILITY {
+            setting.store(&mut config, value.as_deref(), defaults.node);
+        } else if value.is_some_and(|value| value != current) {
+            return Err("only a new topic can choose it; flush.messages=1 makes an existing topic synced".into());
+        }
         Ok(())
     })?;
     check_lags(&config.overrides)?;

@@ -1,12 +1,12 @@
 //! The table of Kafka's topic settings. It drives validation, the reported values and `docs/topic-settings.md`.
 //!
-//! The names, types and bounds are those of Kafka 4.4. Only [`ROTATION`] and [`LEADER_RACKS`] are unknown to Kafka.
+//! The names, types and bounds are those of Kafka 4.4. Only those that begin with `walrus.` are unknown to Kafka.
 
 use std::str::FromStr;
 
 use walrus_common::types::{Durability, Rotation};
 use walrus_config::{CLIENT_FRAME_BYTES_MAX, Config};
-use walrus_metadata::state::{LEADER_RACKS, REPLICATION_FACTOR, ROTATION, SEGMENT_BYTES, TopicConfig};
+use walrus_metadata::state::{DURABILITY, LEADER_RACKS, REPLICATION_FACTOR, ROTATION, SEGMENT_BYTES, TopicConfig};
 
 use super::kind::Kind;
 use super::{Defaults, Source};
@@ -113,6 +113,14 @@ pub(super) static SETTINGS: &[Setting] = &[
              most 7 days with `compact`, and an hour with tiering.",
         )
         .derive(|topic, _| Some((topic.effective_segment_ms()?.to_string(), Source::Default))),
+    setting(DURABILITY, "", Kind::Word(&["synced", "page-cache"]), "synced")
+        .effect(
+            "With `page-cache`, writes are acknowledged before their fsync, and a power cut can take them. Only a new \
+             topic can choose it. Defaults to `--default-durability`.",
+        )
+        // As with the next setting, tools must not copy it to Kafka.
+        .derive(|topic, _| Some((topic.effective_durability().to_string(), Source::Default)))
+        .only_per_topic(),
     setting(ROTATION, "", Kind::Word(&["load", "always", "never"]), "load")
         .effect(
             "When a partition moves: under pressure, also at every rollover, or only if a node fails or leaves. A topic \

@@ -3,7 +3,9 @@ use walrus_metadata::state::Compaction;
 use super::*;
 
 fn new_topic() -> TopicConfig {
-    topics::config_of(&Config::default(), TopicSettings::default())
+    // With this durability, the settings for flushing have Kafka's defaults.
+    let settings = TopicSettings { durability: Some(Durability::PageCache), ..TopicSettings::default() };
+    topics::config_of(&Config::default(), settings)
 }
 
 fn of(node: &Config) -> Defaults<'_> {
@@ -132,7 +134,8 @@ fn lists_are_edited_starting_from_the_value_in_effect() {
 #[test]
 fn compaction_follows_the_reported_settings() {
     let policy = ("cleanup.policy", "compact");
-    let mut defaults: Vec<_> = SETTINGS.iter().map(|setting| (setting.name, setting.default)).collect();
+    let alterable = SETTINGS.iter().filter(|setting| setting.name != DURABILITY);
+    let mut defaults: Vec<_> = alterable.map(|setting| (setting.name, setting.default)).collect();
     defaults[0] = policy;
     let config = with(&[policy]);
     assert_eq!(config.compaction(), with(&defaults).compaction());
@@ -176,7 +179,7 @@ fn segments_follow_the_retention_unless_they_are_configured() {
 fn settings_from_register_count_as_set_on_the_topic_and_a_replacement_resets_them() {
     let node = Config::default();
     let settings = TopicSettings { retention_ms: Some(5), segment_bytes: Some(1 << 30), ..TopicSettings::default() };
-    let config = topics::config_of(&node, settings);
+    let config = TopicConfig { durability: Durability::PageCache, ..topics::config_of(&node, settings) };
     assert_eq!(reported(&config, "retention.ms"), ("5".into(), Source::Topic));
     assert_eq!(reported(&config, "segment.bytes").1, Source::Topic);
     let mut changes = vec![Change::set("segment.ms", Some("7"))];

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
 use walrus_client::protocol::metrics::BALANCE_DELAY_MAX;
-use walrus_client::protocol::status::{ClusterReport, Contact, Member, NodeReport, Problem, problems};
+use walrus_client::protocol::status::{Affected, ClusterReport, Contact, Member, NodeReport, Problem, problems};
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::types::{Exposure, NodeId};
+use walrus_common::types::{Durability, Exposure, NodeId};
 use walrus_config::Config;
 use walrus_context::access::{Operation, Resource, Session, topic_of};
 use walrus_context::error::BrokerError;
@@ -50,7 +50,8 @@ impl Status {
     pub fn verdict<'a>(&'a self, session: &'a Session) -> BoxFuture<'a, Result<Verdict, BrokerError>> {
         Box::pin(async move {
             self.broker.context.metadata.catch_up().await?;
-            Ok(Verdict::of(self.cluster().await, session))
+            let page_cache_topics = self.broker.context.metadata.view(page_cache_topics);
+            Ok(Verdict::of(ClusterReport { page_cache_topics, ..self.cluster().await }, session))
         })
     }
 
@@ -129,9 +130,20 @@ impl Status {
                 failing_links,
                 partitions,
                 exposure,
+                page_cache_topics: Affected::default(),
             }
         })
     }
+}
+
+fn page_cache_topics(state: &State) -> Affected {
+    let mut topics = Affected::default();
+    for (name, topic) in &state.topics {
+        if topic.config.effective_durability() == Durability::PageCache {
+            topics.add(|| name.to_string());
+        }
+    }
+    topics
 }
 
 /// Counts the segments that the balancer cannot spread over the racks. All nodes should have the same flags, so this

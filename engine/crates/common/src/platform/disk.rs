@@ -23,6 +23,11 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     /// Writes all of `pieces` at `position`. With `synced`, returns only once they are durable. After an error the
     /// contents of the range are undefined.
     fn write(&self, file: &File, position: u64, pieces: &mut [IoSlice<'_>], synced: bool) -> io::Result<()>;
+    /// Makes the writes through this descriptor bypass the page cache, if the file system is known to allow that for
+    /// whole, aligned pages. Returns true if so.
+    fn bypass_cache(&self, _file: &File) -> bool {
+        false
+    }
     /// Makes the file's data durable (`fdatasync`).
     fn flush(&self, file: &File) -> io::Result<()>;
     /// Makes the file's data below `end` durable, like [`Disk::flush`], but avoids writing the data after it.

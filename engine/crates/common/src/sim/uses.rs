@@ -8,8 +8,14 @@ use std::cell::RefCell;
 pub enum Mechanism {
     /// The shared journal has made a synced batch durable.
     Journal,
-    /// A copy in the writeback journal has replaced the fsync of a segment.
-    WritebackJournal,
+    /// A copy in the journal has replaced the fsync of a page-cache segment.
+    JournalCopy,
+    /// A synced write was too large for the journal.
+    LargeWrite,
+    /// The journal has recorded a range of a reused file.
+    DurableRange,
+    /// A read was served from the newest batches in memory.
+    TailRead,
     /// A segment has overwritten an expired file.
     FileReuse,
     /// A batch of a synced segment was written without its fsync.
@@ -25,9 +31,12 @@ pub enum Mechanism {
 }
 
 /// All mechanisms, each with the name of what is counted.
-pub const ALL: [(&str, Mechanism); 8] = [
+pub const ALL: [(&str, Mechanism); 11] = [
     ("journaled batches", Mechanism::Journal),
-    ("copies in the writeback journal", Mechanism::WritebackJournal),
+    ("copies in the journal", Mechanism::JournalCopy),
+    ("large synced writes", Mechanism::LargeWrite),
+    ("ranges of reused files", Mechanism::DurableRange),
+    ("reads of the tail", Mechanism::TailRead),
     ("reused files", Mechanism::FileReuse),
     ("deferred fsyncs", Mechanism::DeferredFsync),
     ("moves for pressure", Mechanism::MoveForPressure),

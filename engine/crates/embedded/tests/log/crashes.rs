@@ -106,7 +106,7 @@ fn sigkill_during_rollover_retention_and_deletion_loses_nothing_acknowledged() {
 fn a_power_failure_keeps_what_was_synced_and_reuses_no_offset() {
     let dir = tempfile::tempdir().unwrap();
     kill_during(dir.path(), 1, |dir| {
-        let log = Log::open(dir, small()).unwrap();
+        let log = Log::open(dir, Options { durability: Durability::PageCache, ..small() }).unwrap();
         let topic = log.create_topic("t").unwrap();
         fill(&topic, 24);
         let mut appender = topic.appender();
@@ -137,7 +137,7 @@ fn a_power_failure_keeps_what_was_synced_and_reuses_no_offset() {
 fn segments_after_one_that_a_power_failure_shortened_keep_their_offsets() {
     let dir = tempfile::tempdir().unwrap();
     kill_during(dir.path(), 1, |dir| {
-        let log = Log::open(dir, small()).unwrap();
+        let log = Log::open(dir, Options { durability: Durability::PageCache, ..small() }).unwrap();
         fill(&log.create_topic("t").unwrap(), 25);
         report(0);
         log

@@ -22,6 +22,8 @@ pub const OWNER: &str = "walrus.owner";
 
 /// The topic setting that overrides [`TopicConfig::rotation`].
 pub const ROTATION: &str = "walrus.rotation";
+/// The setting with which a Kafka client chooses [`TopicConfig::durability`]. It is never among the overrides.
+pub const DURABILITY: &str = "walrus.durability";
 
 /// The topic setting that lists the racks in which the leaders belong. See [`State::leader_racks`](super::State::leader_racks).
 pub const LEADER_RACKS: &str = "walrus.leader.racks";

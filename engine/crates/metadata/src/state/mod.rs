@@ -49,7 +49,7 @@ use walrus_security::access::Access;
 pub use self::command::{Closing, Command, ConfigChange, CursorCommit, CursorMove, Outcome, Placement, SegmentAt};
 pub use self::compaction::{CLEANED_MAX, Cleaned, CompactionClaim, CompactionState, CompactionStep};
 pub use self::config::{
-    AppendRules, Compaction, LEADER_RACKS, Mirror, OWNER, ROTATION, SEGMENT_BYTES, Tiering, TopicConfig,
+    AppendRules, Compaction, DURABILITY, LEADER_RACKS, Mirror, OWNER, ROTATION, SEGMENT_BYTES, Tiering, TopicConfig,
 };
 pub use self::cursors::CursorInfo;
 pub use self::defaults::{INTERNAL_TOPICS, REPLICATION_FACTOR, SettingValues, TopicDefaults};

@@ -39,7 +39,7 @@ impl Sender {
         }
 
         let reader = segment.clone();
-        let read = exec::spawn_blocking(move || reader.read_batches(from, CATCH_UP_BYTES)).await;
+        let read = exec::spawn_blocking(move || reader.read_submitted(from, CATCH_UP_BYTES)).await;
         let raw = match read {
             Ok(Ok(raw)) => raw,
             // The topic was deleted during the read, and the file with it.

@@ -1,13 +1,12 @@
-//! The portable backend: a few threads, each writing one batch at a time. They also run beside io_uring, for the
-//! writes that [the queue](crate::write::queue) keeps out of the ring.
+//! The threads that write the page-cache batches which no waiting thread writes itself.
 
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use crate::Shared;
-use crate::write::group_commit::write_next;
+use crate::write::group_commit::{Caller, write_now};
 
-/// Enough to keep a device busy. With one thread, every partition would wait for every fsync.
+/// With one thread, every partition would wait for each file that is created or extended.
 const THREADS: usize = 4;
 
 /// Starts the writer threads. They exit when the queue is stopped and empty.
@@ -22,6 +21,6 @@ pub(crate) fn start(shared: &Arc<Shared>) -> std::io::Result<Vec<JoinHandle<()>>
 
 fn run(shared: &Arc<Shared>) {
     while let Some(segment) = shared.queue.pop_blocking() {
-        write_next(segment);
+        write_now(&segment, Caller::MayBlock);
     }
 }

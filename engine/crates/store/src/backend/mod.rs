@@ -4,13 +4,17 @@
 mod blocking;
 #[cfg(not(feature = "sim"))]
 #[cfg_attr(not(target_os = "linux"), path = "no_eventfd.rs")]
-pub(crate) mod eventfd;
+mod eventfd;
 #[cfg(feature = "sim")]
 pub(crate) mod sim;
 #[cfg(not(feature = "sim"))]
 pub(crate) mod threads;
 #[cfg(all(target_os = "linux", not(feature = "sim")))]
 mod uring;
+#[cfg(not(feature = "sim"))]
+mod workers;
 
 #[cfg(feature = "sim")]
-pub(crate) use self::sim::{self as eventfd, self as threads};
+pub(crate) use self::sim::{self as threads, Driver};
+#[cfg(not(feature = "sim"))]
+pub(crate) use self::workers::Driver;

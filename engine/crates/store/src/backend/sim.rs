@@ -1,5 +1,6 @@
 //! The simulation's backend. It does the work of the store's threads in async tasks, with simulated disk latency.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,16 +10,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
-use walrus_common::platform::disk::Disk;
+use tokio::time::{Instant, sleep, timeout_at};
 use walrus_common::sim::disk_latency;
 
 use crate::flush::background;
 use crate::flush::background::Task;
 use crate::segment::Inner;
+use crate::write::commit::Job;
 use crate::write::group_commit::{Write, complete, prepare};
-use crate::write::queue::Queue;
-use crate::write::rounds::{self, Descriptor};
 use crate::{Shared, StoreConfig};
 
 /// Maximum latency of a normal write, in microseconds.
@@ -26,17 +25,57 @@ const DISK_US_MAX: u64 = 4000;
 /// How often the background task checks for work.
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Wakes the writer task.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct EventFd(Arc<Notify>);
+/// Drives the committer. Each of its jobs takes a time of its own, so they end in any order.
+#[derive(Debug, Default)]
+pub(crate) struct Driver {
+    news: Notify,
+    jobs: Mutex<Jobs>,
+}
 
-impl EventFd {
-    pub(crate) fn notify(&self) {
-        self.0.notify_one();
+#[derive(Debug, Default)]
+struct Jobs {
+    in_flight: BTreeMap<u64, Job>,
+    next_id: u64,
+}
+
+impl Driver {
+    /// Has the committer polled.
+    pub(crate) fn wake(&self) {
+        self.news.notify_one();
+    }
+
+    #[expect(clippy::unused_self, reason = "the signature must match the threaded version")]
+    pub(crate) fn name(&self) -> &'static str {
+        "simulated"
+    }
+
+    /// Does jobs without any delay until `is_done`, for a caller that would otherwise block the only thread.
+    pub(crate) fn run_until(&self, shared: &Shared, is_done: impl Fn() -> bool) {
+        while !is_done() {
+            self.poll(shared);
+            let Some(id) = self.jobs.lock().in_flight.keys().next().copied() else { return };
+            self.run(shared, id);
+        }
+    }
+
+    fn poll(&self, shared: &Shared) -> Option<Instant> {
+        let (begun, due) = shared.committer.poll(shared);
+        let Jobs { in_flight, next_id } = &mut *self.jobs.lock();
+        for job in begun {
+            in_flight.insert(*next_id, job);
+            *next_id += 1;
+        }
+        due
+    }
+
+    fn run(&self, shared: &Shared, id: u64) {
+        let Some(job) = self.jobs.lock().in_flight.remove(&id) else { return };
+        let result = job.run(shared);
+        shared.committer.finish(shared, job, result);
     }
 }
 
-/// Writes that the simulated disk has not completed. Followers may already have their records.
+/// Page-cache writes that the simulated disk has not completed. Followers may already have their records.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightWrites(Mutex<Vec<Write>>);
 
@@ -52,19 +91,11 @@ impl InFlightWrites {
     }
 }
 
-/// The handle that wakes the writer task.
-pub(crate) type Waking = EventFd;
-
-/// Creates the write queue.
-pub(crate) fn make_queue(_config: &StoreConfig, _disk: &dyn Disk) -> (Queue, Waking) {
-    let event_fd = EventFd::default();
-    (Queue::new(Some(event_fd.clone())), event_fd)
-}
-
 /// The tasks that replace the store's threads.
 #[derive(Debug)]
 pub(crate) struct Threads {
     writer: JoinHandle<()>,
+    committer: JoinHandle<()>,
     background: JoinHandle<()>,
     tasks: Arc<Mutex<Receiver<Task>>>,
 }
@@ -72,17 +103,20 @@ pub(crate) struct Threads {
 impl Threads {
     /// Spawns the tasks.
     #[expect(clippy::unnecessary_wraps, reason = "threads may fail to start")]
-    pub(crate) fn start(shared: &Arc<Shared>, waking: Waking, tasks: Receiver<Task>) -> io::Result<Self> {
+    pub(crate) fn start(shared: &Arc<Shared>, _config: &StoreConfig, tasks: Receiver<Task>) -> io::Result<Self> {
         let tasks = Arc::new(Mutex::new(tasks));
-        let writer = tokio::spawn(write(Arc::clone(shared), waking));
+        let writer = tokio::spawn(write(Arc::clone(shared)));
+        let committer = tokio::spawn(commit(Arc::clone(shared)));
         let background = tokio::spawn(work(Arc::clone(shared), Arc::clone(&tasks)));
-        Ok(Threads { writer, background, tasks })
+        Ok(Threads { writer, committer, background, tasks })
     }
 
     /// Stops the tasks, then writes and fsyncs everything. Returns true if no fsync failed.
     pub(crate) fn stop(self, shared: &Shared) -> bool {
         self.writer.abort();
+        self.committer.abort();
         self.background.abort();
+        shared.driver.run_until(shared, || false);
         loop {
             begin_all(shared);
             let writes = shared.in_flight_writes.take();
@@ -98,32 +132,33 @@ impl Threads {
     }
 }
 
-async fn write(shared: Arc<Shared>, event_fd: EventFd) {
-    let journal = rounds::Writer::new(Arc::clone(&shared));
-    let mut descriptor = Descriptor::default();
+async fn write(shared: Arc<Shared>) {
     loop {
         begin_all(&shared);
         disk_latency::write(DISK_US_MAX).await;
+        shared.in_flight_writes.take().into_iter().for_each(end);
+        shared.queue.news.notified().await;
+    }
+}
 
-        let mut in_flight = Vec::new();
-        for write in shared.in_flight_writes.take() {
-            if write.wants_journal() {
-                shared.journal.submit(write);
-                in_flight.extend(journal.try_begin());
-            } else {
-                end(write);
-            }
+async fn commit(shared: Arc<Shared>) {
+    let mut next_id = 0;
+    loop {
+        let due = shared.driver.poll(&shared);
+        let end_id = shared.driver.jobs.lock().next_id;
+        for id in std::mem::replace(&mut next_id, end_id)..end_id {
+            let shared = Arc::clone(&shared);
+            tokio::spawn(async move {
+                disk_latency::write(DISK_US_MAX).await;
+                shared.driver.run(&shared, id);
+            });
         }
 
-        // The device may complete the rounds in any order.
-        for round in in_flight.into_iter().rev() {
-            journal.write(round, &mut descriptor);
+        let news = shared.driver.news.notified();
+        match due {
+            Some(due) => drop(timeout_at(due, news).await),
+            None => news.await,
         }
-        while !shared.journal.is_idle() {
-            journal.write_next(&mut descriptor);
-        }
-
-        event_fd.0.notified().await;
     }
 }
 

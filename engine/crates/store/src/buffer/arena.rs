@@ -16,7 +16,7 @@ use super::pool::CHUNK_BYTES;
 pub struct Chunk {
     start: NonNull<u8>,
     /// Keeps the bytes mapped.
-    _mapping: Arc<Mapping>,
+    mapping: Arc<Mapping>,
 }
 
 // SAFETY: a chunk has exclusive access to its bytes (see `Region::cut`), like a `Box<[u8]>`, and shared references only
@@ -40,6 +40,20 @@ impl DerefMut for Chunk {
         // SAFETY: as in `deref`; `&mut self` excludes every other reference.
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), CHUNK_BYTES) }
     }
+}
+
+/// Returns the first `bytes` of `chunks`, in as few slices as their addresses allow.
+pub fn joined(chunks: &[Chunk], mut bytes: usize) -> impl Iterator<Item = &[u8]> {
+    let is_adjacent = |first: &Chunk, second: &Chunk| {
+        Arc::ptr_eq(&first.mapping, &second.mapping)
+            && first.start.addr().get() + CHUNK_BYTES == second.start.addr().get()
+    };
+    chunks[..bytes.div_ceil(CHUNK_BYTES).min(chunks.len())].chunk_by(is_adjacent).map(move |run| {
+        let length = bytes.min(run.len() * CHUNK_BYTES);
+        bytes -= length;
+        // SAFETY: the chunks of the run are consecutive in one mapping, and all of them are borrowed.
+        unsafe { std::slice::from_raw_parts(run[0].start.as_ptr(), length) }
+    })
 }
 
 /// Allocates new chunks.
@@ -69,7 +83,7 @@ impl Region {
         // increases for a given mapping.
         let start = unsafe { mapping.start.add(self.cut * CHUNK_BYTES) };
         self.cut += 1;
-        Chunk { start, _mapping: Arc::clone(mapping) }
+        Chunk { start, mapping: Arc::clone(mapping) }
     }
 }
 
@@ -114,6 +128,16 @@ impl Drop for Mapping {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_adjacent_chunks_are_joined() {
+        let mut region = Region::new(4);
+        let mut chunks: Vec<Chunk> = (0..6).map(|_| region.cut()).collect();
+        chunks.remove(1);
+        let lengths = |bytes| joined(&chunks, bytes).map(<[u8]>::len).collect::<Vec<_>>();
+        assert_eq!(lengths(4 * CHUNK_BYTES + 1), [CHUNK_BYTES, 2 * CHUNK_BYTES, CHUNK_BYTES + 1]);
+        assert_eq!([lengths(0), lengths(5)], [vec![], vec![5]]);
+    }
 
     #[test]
     fn chunks_do_not_overlap_and_outlive_their_region() {

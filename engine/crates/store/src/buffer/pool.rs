@@ -94,10 +94,11 @@ impl Pool {
         }
         free.largest_rejected = 0;
         self.lent.fetch_add(count, Ordering::Relaxed);
-        for _ in 0..count {
-            let chunk = free.chunks.pop().unwrap_or_else(|| free.region.cut());
-            into.push(chunk);
-        }
+        // They keep their order, so that a large batch mostly gets adjacent ones.
+        let kept = free.chunks.len().saturating_sub(count);
+        let fresh = count.saturating_sub(free.chunks.len());
+        into.extend(free.chunks.drain(kept..));
+        into.extend(std::iter::repeat_with(|| free.region.cut()).take(fresh));
         true
     }
 
@@ -140,6 +141,11 @@ impl Pool {
 
     fn has_capacity(&self, free: &Free) -> bool {
         self.lent() + free.largest_rejected.max(self.total / 8) <= self.total
+    }
+
+    /// Returns true if too few chunks are free for the waiters to be woken.
+    pub fn is_nearly_empty(&self) -> bool {
+        self.lent() + self.total / 8 > self.total
     }
 
     /// Returns true if so many chunks are in use that a copy into one is likely to miss the CPU cache.

@@ -17,6 +17,8 @@ pub enum Fault {
     Write { errno: i32, after_bytes: u64 },
     /// Fsyncs fail with `errno`. Synced writes fail too, after writing their data.
     Flush { errno: i32 },
+    /// The next fsync fails with `EIO`.
+    OneFlush,
     /// Waits for writeback fail with `errno`. Fsyncs succeed, as they do once the kernel has reported the error.
     Writeback { errno: i32 },
     /// Reservations of space fail with `ENOSPC`.
@@ -136,6 +138,10 @@ impl FaultDisk {
         self.flushes.fetch_add(1, Ordering::Relaxed);
         match self.fault() {
             Fault::Flush { errno } => Err(io::Error::from_raw_os_error(errno)),
+            Fault::OneFlush => {
+                self.set(Fault::None);
+                Err(io::Error::from_raw_os_error(libc::EIO))
+            }
             _ => Ok(()),
         }
     }
@@ -150,9 +156,8 @@ impl Disk for FaultDisk {
             if bytes > after_bytes {
                 let all: Vec<u8> =
                     pieces.iter().flat_map(|piece| piece.iter().copied()).take(after_bytes as usize).collect();
-                if !all.is_empty() {
-                    RealDisk.write(file, position, &mut [IoSlice::new(&all)], false)?;
-                }
+                // A descriptor that bypasses the page cache refuses this, and the write then leaves nothing.
+                let _ = RealDisk.write(file, position, &mut [IoSlice::new(&all)], false);
                 self.set(Fault::Write { errno, after_bytes: 0 });
                 return Err(io::Error::from_raw_os_error(errno));
             }
@@ -195,6 +200,10 @@ impl Disk for FaultDisk {
             Fault::Writeback { errno } => Err(io::Error::from_raw_os_error(errno)),
             _ => RealDisk.wait_for_writeback(file, position, length),
         }
+    }
+
+    fn bypass_cache(&self, file: &File) -> bool {
+        RealDisk.bypass_cache(file)
     }
 
     fn evict(&self, file: &File, position: u64, length: u64) {

@@ -20,6 +20,7 @@ use walrus_common::types::{Durability, PartitionId, Pressure};
 
 use super::stall_detector::{IoGuard, StallDetector};
 use crate::flush::throttle::WritebackThrottle;
+use crate::write::commit::StandingDelay;
 use crate::{Shared, StoreError};
 
 /// Initial backoff between trial writes. It doubles whenever a write fails soon after a successful trial.
@@ -39,6 +40,9 @@ pub struct Health {
     pub synced_writes: Histogram,
     /// Durations of the fsyncs of segments that were written through the page cache.
     pub background_fsyncs: Histogram,
+    /// Bytes of batches that were written past the page cache.
+    pub direct_bytes: AtomicU64,
+    pub(crate) standing_delay: StandingDelay,
     /// Writes to the page cache.
     cached: Arc<StallDetector>,
     /// Writes that include an fsync.
@@ -123,9 +127,9 @@ impl Health {
         self.throttle.backlog_bytes()
     }
 
-    /// Returns how close the backlog is to the limit at which writers are slowed.
+    /// Returns how close the backlog is to the limit at which writers are slowed, or how long synced writes queue.
     pub fn backlog_pressure(&self) -> Pressure {
-        self.throttle.pressure()
+        self.throttle.pressure().max(self.standing_delay.pressure())
     }
 
     /// Returns the pressure from the backlog or from a lack of space, whichever is higher. Makes no system call.

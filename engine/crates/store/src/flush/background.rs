@@ -36,7 +36,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(5);
 /// Work for the background thread.
 #[derive(Debug)]
 pub(crate) enum Task {
-    /// Wakes the thread, because writeback has become urgent.
+    /// Wakes the thread, because writeback has become urgent or the journal has taken a zone.
     Wake,
     /// Fsyncs a sealed segment and writes its index and footer.
     Seal(Arc<Inner>),
@@ -44,8 +44,6 @@ pub(crate) enum Task {
     MakeSpare { segment: Arc<Inner>, bytes: u64 },
     /// Deletes the file that was allocated for this segment.
     ReleaseSpare(SegmentUid),
-    /// Fsyncs the segments in one half of the journal, then frees that half.
-    ReleaseJournal { half: usize },
     /// Fsyncs all dirty segments and exits the thread.
     Stop,
 }
@@ -145,7 +143,6 @@ pub(crate) fn perform(shared: &Shared, schedule: &mut Schedule, tasks: impl Iter
             Task::Seal(segment) => schedule.seal(segment),
             Task::MakeSpare { segment, bytes } => spare::start_making(segment, bytes),
             Task::ReleaseSpare(uid) => shared.spares.release(shared, uid),
-            Task::ReleaseJournal { half } => shared.journal.release(half),
             Task::Stop => keeps_running = false,
         }
     }

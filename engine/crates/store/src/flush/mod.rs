@@ -3,8 +3,8 @@
 pub(crate) mod background;
 mod backlog_limit;
 pub(crate) mod clean_marker;
+pub(crate) mod copies;
 pub(crate) mod eviction;
 pub(crate) mod footer;
 pub(crate) mod throttle;
 pub(crate) mod writeback;
-pub(crate) mod writeback_journal;

@@ -1,8 +1,8 @@
-//! The structures in the journal. A round is one fsynced write, and each of its parts holds one batch.
+//! The structures in the journal. A round is one fsynced write, and each of its parts holds consecutive batches.
 
 use walrus_common::types::{PartitionId, SegmentUid};
 
-use super::{Crc, FormatError, check_start, put_u32, put_u64, u32_at, u64_at};
+use super::{Crc, FlushedMark, FormatError, check_start, put_u32, put_u64, u32_at, u64_at};
 
 const ROUND_MAGIC: u32 = u32::from_le_bytes(*b"WJRN");
 
@@ -11,7 +11,7 @@ const ROUND_MAGIC: u32 = u32::from_le_bytes(*b"WJRN");
 pub struct RoundHeader {
     /// CRC32C over the rest of the header and all parts.
     pub crc: u32,
-    /// Increases with each round of a journal. See `write::rounds` for the steps.
+    /// Never decreases within a journal. See `write::journal::may_overlap`.
     pub sequence: u64,
     /// Total size of the parts, in bytes.
     pub length: u32,
@@ -64,14 +64,14 @@ impl RoundHeader {
     }
 }
 
-/// The header of a journal part, which says where the part's batch belongs.
+/// The header of a journal part, which says where the part's bytes belong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartHeader {
     /// Segment that the batch belongs to.
     pub uid: SegmentUid,
     /// Position in the segment's file.
     pub position: u64,
-    /// Size of the batch that follows, in bytes.
+    /// Size of what follows, in bytes.
     pub length: u32,
 }
 
@@ -99,5 +99,35 @@ impl PartHeader {
             position: u64_at(bytes, 16),
             length: u32_at(bytes, 24),
         })
+    }
+}
+
+/// The body of a part at [`super::MARK_POSITION`]: a range of a reused file that is durable once its round is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DurableRange {
+    pub start: u64,
+    pub end: FlushedMark,
+}
+
+impl DurableRange {
+    /// Encoded size.
+    pub const BYTES: usize = 24;
+
+    /// Returns the on-disk encoding.
+    pub fn encode(&self) -> [u8; Self::BYTES] {
+        let mut out = [0; Self::BYTES];
+        put_u64(&mut out, 0, self.start);
+        put_u64(&mut out, 8, self.end.position);
+        put_u64(&mut out, 16, self.end.index);
+        out
+    }
+
+    /// Decodes the range, which the round's checksum covers.
+    pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
+        if bytes.len() < Self::BYTES {
+            return Err(FormatError::Short);
+        }
+        let end = FlushedMark { position: u64_at(bytes, 8), index: u64_at(bytes, 16) };
+        Ok(DurableRange { start: u64_at(bytes, 0), end })
     }
 }

@@ -12,22 +12,27 @@ use std::path::{Path, PathBuf};
 
 use walrus_common::collections::CollectOrdered;
 use walrus_common::platform::atomic_file::sync_parent;
-use walrus_common::platform::disk::RealDisk;
+use walrus_common::platform::disk::{PAGE_BYTES, RealDisk};
 use walrus_common::types::{DirectoryStamp, Member, SegmentUid};
 
 pub use self::segment::{SegmentFile, SegmentScan};
 use crate::StoreError;
 use crate::disk::segment_files;
-use crate::flush::writeback_journal;
-use crate::format::{FenceEntry, RoundHeader};
+use crate::flush::copies::split_batches;
+use crate::format::{DurableRange, FenceEntry, RoundHeader};
 use crate::recovery::data_dir::{Identity, check_identity, lock_unchanged};
 use crate::recovery::{consistency, salvage};
 use crate::replica::fences;
-use crate::write::journal_replay::{Part, Scan};
-use crate::write::{journal, rounds};
+use crate::write::journal;
+use crate::write::journal::replay::{FORMER_FILE_NAMES, Scan};
 
-/// The journaled batches of one segment, by their position in its file. Position 0 is the file header.
-type Journaled = BTreeMap<u64, Vec<u8>>;
+/// What the journal has of one segment.
+#[derive(Debug, Default)]
+struct Journaled {
+    /// By their position in its file. Position 0 is the file header.
+    batches: BTreeMap<u64, Vec<u8>>,
+    ranges: Vec<DurableRange>,
+}
 
 /// Something in a file that is not as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,10 +101,8 @@ impl StoppedStore {
         let mut journaled: BTreeMap<SegmentUid, Journaled> = BTreeMap::new();
         let mut journal_findings = Vec::new();
         if let Ok(identity) = &identity {
-            for name in std::iter::once("journal").chain(writeback_journal::FILE_NAMES) {
-                let (segments, findings) = read_journal(&dir.join(name), identity);
-                segments.into_iter().for_each(|(uid, parts)| journaled.entry(uid).or_default().extend(parts));
-                journal_findings.extend(findings);
+            for name in std::iter::once("journal").chain(FORMER_FILE_NAMES) {
+                journal_findings.extend(read_journal(&dir.join(name), identity, &mut journaled));
             }
         }
         Ok(StoppedStore { dir: dir.to_owned(), identity, journaled, journal_findings, _lock: lock })
@@ -202,8 +205,8 @@ impl StoppedStore {
     }
 }
 
-/// Returns the batches that the next start will replay, and the invalid rounds of the last incarnation's journal.
-fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journaled>, Vec<Finding>) {
+/// Adds what the next start will replay to `journaled`. Returns the invalid rounds of the last incarnation's journal.
+fn read_journal(path: &Path, identity: &Identity, journaled: &mut BTreeMap<SegmentUid, Journaled>) -> Vec<Finding> {
     let id = identity.journal_id();
     let is_needed = !identity.ended_cleanly();
     let unreadable = |problem: String| Finding { is_damage: is_needed, ..Finding::damage(path, problem) };
@@ -213,13 +216,13 @@ fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journ
         Err(error) => (Vec::new(), Some(unreadable(format!("failed to read: {error}")))),
     };
 
-    let rounds = (0..bytes.len()).step_by(journal::PAGE as usize).filter_map(|at| {
+    let rounds = (0..bytes.len()).step_by(PAGE_BYTES as usize).filter_map(|at| {
         let header = RoundHeader::decode(&bytes[at..]).ok().filter(|header| header.journal_id == id)?;
         Some((at as u64, header, header.verify(&bytes[at..]).is_ok()))
     });
     let (valid, invalid): (Vec<_>, Vec<_>) = rounds.partition(|(_, _, is_valid)| *is_valid);
     let newest = valid.iter().map(|(_, header, _)| header.sequence).max().unwrap_or(0);
-    let was_in_flight = |header: &RoundHeader| rounds::may_overlap(header.sequence, newest);
+    let was_in_flight = |header: &RoundHeader| journal::may_overlap(header.sequence, newest);
 
     let findings = invalid.into_iter().map(|(position, header, _)| {
         // A crash tears only the rounds in flight, which were never acknowledged, and the old rounds that those
@@ -234,7 +237,17 @@ fn read_journal(path: &Path, identity: &Identity) -> (BTreeMap<SegmentUid, Journ
 
     let mut scan = Scan::new(id);
     scan.add(if is_needed { &bytes } else { &[] });
-    let batch = |part: &Part| (part.position, bytes[part.source()].to_vec());
-    let journaled = scan.finish().into_iter().map(|(uid, parts)| (uid, parts.iter().map(batch).collect_ordered()));
-    (journaled.collect_ordered(), findings.chain(read_problem).collect())
+    for (uid, entries) in scan.finish() {
+        let Journaled { batches, ranges } = journaled.entry(uid).or_default();
+        ranges.extend(entries.ranges);
+        for part in entries.parts {
+            let body = &bytes[part.source()];
+            let mut position = part.position;
+            for batch in split_batches(body, uid).unwrap_or_else(|| vec![body]) {
+                batches.insert(position, batch.to_vec());
+                position += batch.len() as u64;
+            }
+        }
+    }
+    findings.chain(read_problem).collect()
 }

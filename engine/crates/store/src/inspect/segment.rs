@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use walrus_common::platform::disk::RealDisk;
 use walrus_common::records::{RecordFormat, Records, kafka};
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Durability, SegmentUid};
 
 use super::{Finding, Journaled};
 use crate::disk::segment_files::parse_name;
@@ -18,6 +18,7 @@ use crate::format::{
 use crate::recovery::marks::Marks;
 use crate::recovery::read_footer;
 use crate::recovery::scan::Window;
+use crate::write::journal::replay;
 use crate::write::reuse;
 
 /// A segment file that is open for reading.
@@ -65,10 +66,12 @@ impl SegmentFile<'_> {
     /// Verifies the file, and passes the position, header and records of each valid batch to `visit`. Continues after
     /// corruption.
     pub fn scan(&self, mut visit: impl FnMut(u64, &BatchHeader, &[u8]) -> io::Result<()>) -> io::Result<SegmentScan> {
-        let end_of_reused = Marks::read(&self.file, &RealDisk)?.end_of_reused(self.lost_page_cache);
-        let mut window = Window::new(&self.file, &RealDisk)?.ending_at(end_of_reused);
+        let mut marks = Marks::read(&self.file, &RealDisk)?;
+        marks.flushed = replay::advance_mark(marks.flushed, self.journaled.map_or(&[], |it| &it.ranges));
+        let mut window = Window::new(&self.file, &RealDisk)?.ending_at(marks.end_of_reused(self.lost_page_cache));
         let mut scan = SegmentScan::default();
         let mark = self.verify_header_page(&mut window, &mut scan.findings)?;
+        let mark = if marks.reuse.is_some() { marks.flushed } else { mark };
         let durable = self.footer.map_or(mark, |footer| FlushedMark { position: footer.data_end, index: footer.count });
         let data_end = self.footer.map_or(u64::MAX, |footer| footer.data_end);
         // A file with a footer was fsynced, so the journal is not replayed into it.
@@ -78,7 +81,7 @@ impl SegmentFile<'_> {
         let mut index = 0;
         let mut is_kept = true;
         while position < data_end {
-            let batch = match journaled.and_then(|batches| batches.get(&position)) {
+            let batch = match journaled.and_then(|it| it.batches.get(&position)) {
                 Some(bytes) => BatchHeader::decode(bytes).ok().map(|header| (header, bytes.as_slice())),
                 None => match window.batch(position, self.uid)? {
                     Some(header) => Some(header).zip(window.at(position, header.total_bytes())?),
@@ -108,9 +111,13 @@ impl SegmentFile<'_> {
             }
 
             let Some((found, next)) = window.next_batch(position + 1, self.uid, index + 1)? else { break };
-            scan.findings.push(self.lost(position, index..next.base_index, "a batch is corrupt"));
             // Above the flushed mark, recovery ends the segment at the first invalid batch.
             is_kept &= position < durable.position;
+            if !is_kept && self.is_synced(&mut window)? {
+                // The batches of one write reach the device in any order, and none was acknowledged.
+                break;
+            }
+            scan.findings.push(self.lost(position, index..next.base_index, "a batch is corrupt"));
             position = found;
             index = next.base_index;
         }
@@ -142,7 +149,7 @@ impl SegmentFile<'_> {
             findings.push(Finding::damage(&self.path, "the flushed mark is corrupt").at(MARK_POSITION));
         }
         let replayed = self.journaled.filter(|_| self.footer.is_none());
-        let copy = replayed.and_then(|parts| parts.get(&0)).map(Vec::as_slice);
+        let copy = replayed.and_then(|it| it.batches.get(&0)).map(Vec::as_slice);
         let stored = window.at(0, FileHeader::BYTES as u64)?;
         let header = copy.or(stored).map_or(Err(FormatError::Short), FileHeader::decode);
         let problem = match header {
@@ -155,6 +162,11 @@ impl SegmentFile<'_> {
         };
         findings.extend(problem.map(|problem| Finding::damage(&self.path, problem).at(0)));
         Ok(mark)
+    }
+
+    fn is_synced(&self, window: &mut Window<'_>) -> io::Result<bool> {
+        let header = window.at(0, FileHeader::BYTES as u64)?.and_then(|bytes| FileHeader::decode(bytes).ok());
+        Ok(header.is_some_and(|header| header.uid == self.uid && header.durability == Durability::Synced))
     }
 
     /// Returns true if the last bytes of the file are what is left of a footer: its magic number or its segment uid.

@@ -1,7 +1,7 @@
 //! The `LOCK` and `store.json` files, which identify a data directory and record how its last incarnation ended.
 //!
 //! **Invariant: a directory is not changed, not even by locking it, unless it is unused or has an intact `store.json` of
-//! this release's version.** The release that wrote it can therefore still open it.
+//! a version that this release reads.** The release that wrote it can therefore still open it.
 //!
 //! `store.json` is written before every other file that counts as [used](is_used), so a crash during the first startup
 //! leaves a directory that is either unused or identified.
@@ -20,7 +20,7 @@ use walrus_common::types::{DirectoryStamp, Member};
 
 use super::consistency;
 use crate::StoreError;
-use crate::format::STORE_VERSION;
+use crate::format::{STORE_VERSION, STORE_VERSION_MIN};
 
 /// Size of the lock file: a process id padded with spaces.
 const PID_BYTES: usize = 20;
@@ -244,6 +244,17 @@ impl Identity {
         }
     }
 
+    /// Returns true if the directory has the newest version.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.record.lock().format_version == STORE_VERSION
+    }
+
+    /// Durably gives the directory the newest version.
+    pub(crate) fn upgrade(&self) -> Result<(), StoreError> {
+        let changed = self.change(|record| record.format_version = STORE_VERSION);
+        changed.map_err(|error| StoreError::io(format!("writing {}", self.path.display()), error))
+    }
+
     /// Records that all data has been fsynced.
     pub(crate) fn record_clean_shutdown(&self) {
         let changed = self.change(|record| {
@@ -348,7 +359,7 @@ fn decode(path: PathBuf, bytes: &[u8]) -> Result<Record, StoreError> {
     let failed = |error: serde_json::Error| StoreError::io(format!("reading {}", path.display()), error.into());
 
     let Version { format_version: found } = serde_json::from_slice(bytes).map_err(failed)?;
-    if found != STORE_VERSION {
+    if !(STORE_VERSION_MIN..=STORE_VERSION).contains(&found) {
         return Err(StoreError::UnknownFormat { path, found });
     }
 
@@ -362,7 +373,7 @@ fn decode(path: PathBuf, bytes: &[u8]) -> Result<Record, StoreError> {
 
 fn fresh(boot_id: &str, mount_id: Option<u64>) -> io::Result<Record> {
     Ok(Record {
-        format_version: STORE_VERSION,
+        format_version: STORE_VERSION_MIN,
         disk_id: random_hex(16)?,
         boot_id: boot_id.to_owned(),
         mount_id,

@@ -27,6 +27,6 @@ impl Marks {
     /// ordinary file. `lost_page_cache` is true if the power has failed since the file was written.
     pub(crate) fn end_of_reused(self, lost_page_cache: bool) -> Option<u64> {
         let written_end = self.reuse?.written_end;
-        Some(if lost_page_cache { self.flushed.position.max(DATA_START) } else { written_end })
+        Some(self.flushed.position.max(if lost_page_cache { DATA_START } else { written_end }))
     }
 }

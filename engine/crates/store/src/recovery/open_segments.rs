@@ -101,7 +101,7 @@ impl OpenSegments {
         self.entries.lock().values().filter_map(writer).collect()
     }
 
-    /// Makes the next open scan the file. It keeps its writer, which the writeback journal may still have to fsync.
+    /// Makes the next open scan the file. It keeps its writer, which the journal may still have to fsync.
     pub(crate) fn require_scan(&self, uid: SegmentUid) {
         let mut entries = self.entries.lock();
         if let Some(Entry::Live { needs_scan, .. }) = entries.get_mut(&uid) {
@@ -111,7 +111,7 @@ impl OpenSegments {
         }
     }
 
-    /// Forgets a file. It must be fsynced or about to be deleted, because the writeback journal drops its copies.
+    /// Forgets a file. It must be fsynced or about to be deleted, because the journal drops its copies.
     pub(crate) fn forget(&self, uid: SegmentUid) {
         self.entries.lock().remove(&uid);
     }

@@ -45,8 +45,10 @@ pub(super) fn scan(file: &File, shared: &Shared, spec: &SegmentSpec, limit: u64)
 
     let mut summarizer = Summarizer::new(&shared.summary_budget);
     let marks = Marks::read(file, disk)?;
-    // Startup has trimmed the reused files of earlier incarnations, so a reuse mark is this one's.
-    let mut window = Window::new(file, disk)?.ending_at(marks.end_of_reused(false));
+    // Startup has trimmed the reused files of earlier incarnations, so a reuse mark is this one's. A synced writer does
+    // not advance it.
+    let written_end = shared.reused.get(uid).map(|writer| writer.state().write_position());
+    let mut window = Window::new(file, disk)?.ending_at(marks.end_of_reused(false).max(written_end));
     let header = window.at(0, FileHeader::BYTES as u64)?.map(FileHeader::decode);
     let mark = marks.flushed;
     let is_unmarked = mark == FlushedMark::default();

@@ -13,10 +13,10 @@ use super::data_dir::Identity;
 use super::open_segments::OpenSegments;
 use super::{consistency, read_footer};
 use crate::disk::segment_files::Files;
-use crate::flush::writeback_journal;
 use crate::replica::fences;
 use crate::replica::fences::Fences;
-use crate::write::{journal_replay, reuse};
+use crate::write::journal::replay::{self, Replayed};
+use crate::write::reuse;
 use crate::{Health, StoreConfig, StoreError};
 
 /// The data directory, locked, with the journal replayed.
@@ -70,10 +70,11 @@ impl Start {
 
         let journal_path = config.data_dir.join("journal");
         // Skip the journal after a clean shutdown. It is not needed, and its rarely written sectors may be unreadable.
-        let mut replayed = if identity.ended_cleanly() || injected_bugs::is_on(Bug::JournalNotReplayed) {
-            journal_replay::Replayed::default()
+        let replayed = if identity.ended_cleanly() || injected_bugs::is_on(Bug::JournalNotReplayed) {
+            Replayed::default()
         } else {
-            journal_replay::replay(&journal_path, identity.journal_id(), &files, &**disk)?
+            let is_open = |uid| stored_fences.entries.contains_key(&uid);
+            replay::replay(&config.data_dir, &identity, &files, &**disk, is_open)?
         };
         if !replayed.segments.is_empty() {
             tracing::info!(segments = replayed.segments.len(), "replayed the journal");
@@ -83,8 +84,6 @@ impl Start {
         let is_suspect = |uid| stored_fences.entries.get(&uid).is_some_and(|entry| entry.suspect);
         reuse::trim_at_startup(&files, &**disk, machine_crashed, is_suspect)
             .map_err(|error| StoreError::io(format!("truncating the reused files in {}", path.display()), error))?;
-        let copied = writeback_journal::replay(&config.data_dir, &identity, &files, &**disk)?;
-        replayed.segments.extend(copied.fsynced);
 
         let rebooted = identity.rebooted();
         // If the page cache survived, the segment files have every journaled batch and only need an fsync.
@@ -96,8 +95,8 @@ impl Start {
         let stamp = identity.stamp().now;
         let writes = Arc::clone(health.stall_detector(Durability::Synced));
         let fences = Fences::open(fences_path, stored_fences, stamp, identity.crashes(), Arc::clone(disk), writes)?;
-        fences.record(copied.failed, |entry| entry.suspect = true)?;
-        writeback_journal::remove_replayed(&config.data_dir);
+        fences.record(replayed.failed, |entry| entry.suspect = true)?;
+        replay::remove_former_files(&config.data_dir);
 
         if identity.journal_is_torn() {
             tracing::warn!("failed to read part of the journal; synced records may be lost");

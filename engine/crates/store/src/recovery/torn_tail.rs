@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 
-use walrus_common::platform::disk::Disk;
+use walrus_common::platform::disk::{CHUNK_BYTES, Disk};
 use walrus_common::types::{Durability, Epoch};
 
+use super::marks::Marks;
 use super::read_footer;
 use super::scan::{WINDOW_BYTES, scan};
 use crate::flush::background;
@@ -29,7 +30,7 @@ pub(crate) fn reopen(
         epoch: entry.map_or(Epoch::NONE, |entry| entry.fence_epoch),
     });
     if segment.sealed_count().is_none() && entry.is_some_and(|entry| recovered.count < entry.length_min) {
-        // Records are gone, for example with the writeback journal or the file itself. The next appends would hide that.
+        // Records are gone, for example with the journal or the file itself. The next appends would hide that.
         shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
     }
     segment.inner().state().restore(entry);
@@ -57,6 +58,10 @@ pub(crate) fn recover(
     };
     let empty = || State::recovered(0, Contents::default());
 
+    let has_failed = spec.durability == Durability::Synced && shared.suspect_files.lock().contains(&spec.uid);
+    if has_failed && !shared.journal.write_again(shared, spec.uid).map_err(failed)? {
+        shared.fences.record([spec.uid], |entry| entry.suspect = true)?;
+    }
     shared.reused.take_over(spec.uid).map_err(failed)?;
     let file = match shared.files.get(spec.uid) {
         Ok(file) => file,
@@ -86,6 +91,9 @@ pub(crate) fn recover(
 
     // Startup overlooks a reused file that has lost its second name, for example in a copy of the directory.
     reuse::trim_by_marks(&shared.files, &*shared.disk, spec.uid, shared.machine_crashed, false).map_err(failed)?;
+    if spec.durability == Durability::Synced {
+        evict_unflushed(&file, &*shared.disk).map_err(failed)?;
+    }
     let (scan, summarizer) = scan(&file, shared, &spec, u64::MAX).map_err(failed)?;
     if scan.torn_bytes > 0 {
         tracing::info!(segment = %spec.uid, torn_bytes = scan.torn_bytes, "truncating a torn tail");
@@ -118,9 +126,21 @@ pub(crate) fn recover(
         return Err(failed(error));
     }
 
-    // This must follow the fsync, because the writeback journal drops the copies of a handle that has been replaced.
+    // This must follow the fsync, because the journal drops the copies of a handle that has been replaced.
     shared.open_segments.track(segment.inner());
     Ok((segment, recovered))
+}
+
+/// Evicts the clean pages above the flushed mark. A write that failed in an earlier process has left its pages clean, so
+/// a scan would find a batch that is not on the device, and no fsync would put it there.
+fn evict_unflushed(file: &File, disk: &dyn Disk) -> io::Result<()> {
+    let flushed = Marks::read(file, disk)?.flushed.position;
+    if flushed < file.metadata()?.len() {
+        // The kernel evicts only whole folios.
+        let start = flushed / CHUNK_BYTES * CHUNK_BYTES;
+        disk.evict(file, start, i64::MAX as u64 - start);
+    }
+    Ok(())
 }
 
 /// Rewrites a corrupt file header. Marks the replica suspect first, because the flushed mark in the same page is lost

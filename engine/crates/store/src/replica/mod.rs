@@ -285,7 +285,9 @@ impl Inner {
         let entry = self.shared.fences.get(self.spec.uid);
         let clean_length = entry.and_then(|entry| entry.clean_length);
         let matches_clean_marker = clean_length.is_none_or(|clean_length| clean_length <= length);
-        let complete = !suspect && state.is_intact() && end_is_intact && matches_clean_marker;
+        // A failed write takes nothing from what a synced replica has acknowledged. See `Inner::mark_suspect`.
+        let is_durable = self.spec.durability == Durability::Synced && !state.has_deferred();
+        let complete = !suspect && (is_durable || state.is_intact()) && end_is_intact && matches_clean_marker;
         let certainty = if complete { Certainty::Exact } else { Certainty::AtLeast };
         // Synced writes ignore the limit. A limit below the length is outdated, because a later entry is corrupt.
         let is_valid = |limit: &u64| !complete && self.spec.durability == Durability::PageCache && *limit >= length;

@@ -112,30 +112,15 @@ fn a_write_that_completes_after_a_failed_fsync_is_not_acknowledged() {
     assert!(block_on(|cx| segment.poll_committed(10, cx)).is_err());
 }
 
+/// An entry whose write has failed may be only in the page cache, where the next process takes it for durable.
 #[test]
-fn the_journal_is_not_overwritten_after_a_failed_segment_fsync() {
-    let (dir, store, disk) = new_store();
-    let segment = store.create(spec(1, Durability::Synced));
-    append_durably(&segment, 0..5);
-    disk.set(Fault::Flush { errno: libc::EIO });
-    let journal = &store.running.shared.journal;
-    journal.fill(0, vec![inner(&segment)]);
-    journal.release(0);
-    disk.set(Fault::None);
-    assert!(journal.is_held());
-    let other = store.create(spec(2, Durability::Synced));
-    (0..5).for_each(|index| append_durably(&other, index..index + 1));
-    let path = store.running.shared.files.path(segment.spec().uid);
+fn a_start_writes_the_fence_entries_that_it_has_read_again() {
+    let (dir, store, _) = new_store();
+    store
+        .record_ahead(&(1..=100).map(|partition| spec(partition, Durability::Synced).uid).collect::<Vec<_>>())
+        .unwrap();
     crash(store);
-    // Simulate that the segment's own pages never reached the device.
-    std::fs::File::options().write(true).open(path).unwrap().set_len(DATA_START + 100).unwrap();
-    pretend_reboot(dir.path());
-    let store = Store::open(StoreConfig::new(dir.path())).unwrap();
-    for partition in [1, 2] {
-        let (segment, recovered) = store.recover(spec(partition, Durability::Synced)).unwrap();
-        assert_eq!(recovered.count, 5, "partition {partition}");
-        expect(&segment, 0..5);
-    }
+    assert!(store_on(dir.path()).1.written() > 100 * format::FenceEntry::BYTES as u64);
 }
 
 #[test]
@@ -158,23 +143,6 @@ fn a_start_that_cannot_open_a_segment_leaves_the_journal_as_it_is() {
     let (segment, recovered) = store.recover(spec(1, Durability::Synced)).unwrap();
     assert_eq!(recovered.count, 5);
     expect(&segment, 0..5);
-}
-
-/// A large synced write bypasses the journal, so its fsync also reports errors for the pages of earlier journaled
-/// writes.
-#[test]
-fn running_out_of_space_during_an_fsync_preserves_the_journal() {
-    let (_dir, store, disk) = new_store();
-    let segment = store.create(spec(1, Durability::Synced));
-    (0..5).for_each(|index| append_durably(&segment, index..index + 1));
-    disk.set(Fault::Flush { errno: libc::ENOSPC });
-    segment.append_blocking(&[&vec![b'x'; 4 << 20]], SplitPolicy::AllOrNone).unwrap();
-    assert!(segment.wait_local_end_blocking(6).is_err());
-    disk.set(Fault::None);
-    let journal = &store.running.shared.journal;
-    journal.fill(0, vec![inner(&segment)]);
-    journal.release(0);
-    assert!(journal.is_held());
 }
 
 /// After a failed fsync the kernel marks the pages clean, so only a rewrite gets them to the device.
@@ -405,7 +373,7 @@ fn a_bad_sector_in_the_journal_loses_only_the_records_on_it() {
         std::fs::File::options().write(true).open(path).unwrap().set_len(DATA_START).unwrap();
         pretend_reboot(dir.path());
         let disk = Arc::new(FaultDisk::default());
-        disk.set(Fault::BadSector { position: bad_page * 4096 + 100 });
+        disk.set(Fault::BadSector { position: (bad_page + 1) * 4096 + 100 });
         let store = Store::open_on(StoreConfig::new(dir.path()), Arc::clone(&disk) as Arc<dyn Disk>).unwrap();
         disk.set(Fault::None);
         let (replica, found) = store.open_replica(spec(1, Durability::Synced), Arc::new(NoopObserver)).unwrap();

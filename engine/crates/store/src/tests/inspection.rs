@@ -31,8 +31,8 @@ fn an_invalid_round_of_the_journal_is_damage_unless_it_is_the_last() {
     (0..3).for_each(|index| append_durably(&segment, index..index + 1));
     crash(store);
     let journal = std::fs::File::options().write(true).open(dir.path().join("journal")).unwrap();
-    let round_bytes = write::journal::PAGE;
-    [0, 2].into_iter().for_each(|round| journal.write_all_at(&[0xff; 8], round * round_bytes + 100).unwrap());
+    let round_bytes = DATA_START;
+    [1, 3].into_iter().for_each(|round| journal.write_all_at(&[0xff; 8], round * round_bytes + 100).unwrap());
     let findings = StoppedStore::open(dir.path(), false).unwrap().verify_control_files();
-    assert_eq!(summarize(&findings), [(true, 0, None), (false, 2 * round_bytes, None)]);
+    assert_eq!(summarize(&findings), [(true, round_bytes, None), (false, 3 * round_bytes, None)]);
 }

@@ -87,16 +87,17 @@ impl Observer for FirstWriter {
 }
 
 /// Otherwise the appends of a burst pile up in the pool, behind the writes in the ring.
-pub fn only_writes_that_wait_for_the_device_go_to_the_ring(config: StoreConfig) {
-    let is_throttled = config.hand_over_always;
+pub fn only_synced_writes_go_to_the_ring(config: StoreConfig) {
     let store = Store::open(config).unwrap();
-    for (partition, durability, waits) in [(1, Durability::PageCache, is_throttled), (2, Durability::Synced, true)] {
+    let committer = if store.backend() == "io_uring" { "walrus-uring" } else { "walrus-commit" };
+    for (partition, durability, expected) in
+        [(1, Durability::PageCache, "walrus-write"), (2, Durability::Synced, committer)]
+    {
         let writer = Arc::new(FirstWriter::default());
         let segment = store.create_observed(spec(partition, durability), Arc::<FirstWriter>::clone(&writer));
         // The segment has no file yet, so this thread must hand the batch over.
         append_durably(&segment, 0..1_000);
 
-        let expected = if waits && store.backend() == "io_uring" { "walrus-uring" } else { "walrus-write" };
         let found = writer.0.get().unwrap();
         assert!(found.starts_with(expected), "{found} wrote a {durability:?} batch");
     }

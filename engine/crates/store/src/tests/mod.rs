@@ -107,7 +107,7 @@ fn crash(store: Store) {
     // Detach the threads. Their completed writes stay in the page cache.
     drop(store.running.threads.lock().take());
     store.running.shared.queue.stop();
-    store.running.shared.journal.stop();
+    store.running.shared.driver.stop();
     drop(store);
 }
 
@@ -128,7 +128,7 @@ macro_rules! on_every_backend {
         mod io_uring_backend {
             $(#[test] $(#[$attribute])* fn $name() { super::with_backend(false, false, super::$name); })*
         }
-        // Behaves as if the kernel were throttling writers, so that the io_uring thread does every write.
+        // Behaves as if the kernel were throttling writers, so that the store's threads do every write.
         mod io_uring_backend_under_pressure {
             $(#[test] $(#[$attribute])* fn $name() { super::with_backend(false, true, super::$name); })*
         }
@@ -147,6 +147,8 @@ mod appends;
 mod backlog;
 mod blocking;
 mod clean_restarts;
+mod committer;
+mod copies;
 mod damage;
 mod deferred;
 mod faults;
@@ -165,8 +167,9 @@ mod reads;
 mod replicas;
 mod restarts;
 mod reuse;
+mod synced_reuse;
 mod writeback;
-mod writeback_journal;
+use self::committer::small_and_large_synced_writes_alternate_beside_a_reader;
 use self::reuse::batches_of_any_size_overwrite_a_reused_file_in_whole_blocks;
 use self::{appends::*, files::*, lists::*, memory::*, power_loss::*, reads::*, replicas::*, restarts::*};
 
@@ -205,7 +208,8 @@ on_every_backend!(
     removed_segments_are_gone,
     a_second_process_is_rejected_until_the_first_has_stopped,
     many_partitions_share_a_small_pool,
-    only_writes_that_wait_for_the_device_go_to_the_ring,
+    only_synced_writes_go_to_the_ring,
+    small_and_large_synced_writes_alternate_beside_a_reader,
     #[ignore = "slow"]
     inline_writes_do_not_grow_the_queue,
     #[ignore = "slow"]

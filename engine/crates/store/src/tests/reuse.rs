@@ -15,10 +15,10 @@ use crate::write::reuse::HOLD_TIME;
 
 /// A whole number of blocks, so that no zeros follow a batch and hide the old one after it.
 const BATCH_BYTES: u64 = 64 << 10;
-const RECORD_BYTES: usize = BATCH_BYTES as usize - format::BATCH_HEADER_BYTES - format::RECORD_PREFIX_BYTES;
+pub(super) const RECORD_BYTES: usize = BATCH_BYTES as usize - format::BATCH_HEADER_BYTES - format::RECORD_PREFIX_BYTES;
 const OLD_RECORDS: u64 = write::spare::HALF_BYTES_MIN / BATCH_BYTES;
 
-static OLD_BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
+pub(super) static OLD_BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let (_dir, store, _) = new_store();
     let segment = store.create(reusing());
     write(&segment, b'o', OLD_RECORDS);
@@ -28,7 +28,7 @@ static OLD_BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 /// Returns the segment that gets the reused file.
-fn reusing() -> SegmentSpec {
+pub(super) fn reusing() -> SegmentSpec {
     let first = spec(1, Durability::PageCache);
     SegmentSpec { uid: first.uid.next(), ..first }
 }
@@ -66,7 +66,7 @@ fn make_busy(store: &Store) {
 }
 
 /// Deletes a segment, and lets [`reusing`] have its file as a spare one.
-fn expire_and_ask(store: &Store) {
+pub(super) fn expire_and_ask(store: &Store) {
     make_busy(store);
     store.remove(old_file(store, 9)).unwrap();
     ask_for_spare(store);
@@ -93,7 +93,7 @@ fn wait_until_no_other_file_is_left(dir: &Path) {
     eventually("no file with old bytes is left", || other_files(dir) == 0);
 }
 
-fn inspected_records(dir: &Path) -> u64 {
+pub(super) fn inspected_records(dir: &Path) -> u64 {
     let stopped = StoppedStore::open(dir, false).unwrap();
     let scan = stopped.open_segment(&stopped.segment_path(reusing().uid)).unwrap().scan(|_, _, _| Ok(())).unwrap();
     assert_eq!(scan.findings, []);
@@ -289,7 +289,7 @@ fn only_a_few_large_files_without_another_name_are_kept() {
 }
 
 #[test]
-fn a_synced_segment_gets_a_new_file() {
+fn a_synced_segment_gets_a_new_file_while_an_earlier_release_can_open_the_store() {
     let (dir, store, _) = new_store();
     expire_and_ask(&store);
     write(&store.create(SegmentSpec { durability: Durability::Synced, ..reusing() }), b'n', 1);

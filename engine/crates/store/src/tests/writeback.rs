@@ -300,10 +300,7 @@ fn a_synced_segment_is_written_back_in_steps_before_its_fsync() {
         let segment = fixture.store.create(spec(1, Durability::Synced));
         for _ in 0..5 * PER_MIB {
             segment.append_blocking(&[&RECORD], SplitPolicy::AllOrNone).unwrap();
-            // As the journal does, which leaves the pages dirty.
-            let write = write::group_commit::prepare(Arc::clone(segment.inner())).unwrap();
-            let result = write.run_unsynced();
-            write::group_commit::complete(write, result);
+            committer::settle(&fixture.store);
         }
         if is_scheduled {
             fixture.pass(5000);
@@ -311,19 +308,6 @@ fn a_synced_segment_is_written_back_in_steps_before_its_fsync() {
             flush::background::flush(segment.inner()).unwrap();
         }
         let seen = fixture.device.seen.lock();
-        assert_eq!((seen.written_back_end / MIB, seen.in_flight_bytes_max), (5, MIB));
+        assert_eq!((seen.written_back_end / MIB, seen.in_flight_bytes_max), (5, MIB / 4));
     }
-}
-
-#[test]
-fn a_synced_write_counts_as_unwritten_while_it_is_in_flight() {
-    let fixture = Fixture::new(1 << 30);
-    let segment = fixture.store.create(spec(1, Durability::Synced));
-    segment.append_blocking(&[&vec![7; 16 << 20]], SplitPolicy::AllOrNone).unwrap();
-    let write = write::group_commit::prepare(Arc::clone(segment.inner())).unwrap();
-    assert_eq!(fixture.store.health().unwritten_bytes() / MIB, 16);
-
-    let result = write.run();
-    write::group_commit::complete(write, result);
-    assert_eq!(fixture.store.health().unwritten_bytes(), 0);
 }

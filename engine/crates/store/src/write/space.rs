@@ -206,7 +206,7 @@ fn try_release(segment: &Arc<Inner>) -> bool {
         Err(error) => tracing::debug!(segment = %segment.spec.uid, %error, "failed to release preallocated space"),
     }
     if segment.release_write_slot() {
-        segment.shared.queue.push(Arc::clone(segment));
+        segment.enqueue();
     }
     true
 }

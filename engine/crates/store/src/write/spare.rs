@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::SegmentUid;
 
 use super::preallocate::FAST_SHARE;
 use super::reuse::HOLD_TIME;
@@ -39,11 +39,7 @@ struct Spare {
 /// Returns true if a write calls for a spare file. `before` and `after` are the file size and the number of records.
 pub(crate) fn is_due(spec: &SegmentSpec, before: (u64, u64), after: (u64, u64)) -> bool {
     let is_half_full = |(bytes, records)| bytes >= spec.segment_bytes / 2 || records >= spec.segment_entries / 2;
-    is_half_full(after)
-        && !is_half_full(before)
-        && after.0 >= HALF_BYTES_MIN
-        && spec.durability == Durability::PageCache
-        && spec.uid.rewrite() == 0
+    is_half_full(after) && !is_half_full(before) && after.0 >= HALF_BYTES_MIN && spec.uid.rewrite() == 0
 }
 
 /// Makes a spare file on a thread of its own, so that writeback continues meanwhile.
@@ -73,7 +69,9 @@ impl Spares {
             return;
         }
         let plenty = shared.space.available(shared) / FAST_SHARE;
-        let spare = if let Some((file, length)) = shared.expired.take(shared, uid, bytes) {
+        let may_reuse = shared.reused.allows(uid, segment.spec.durability);
+        let expired = may_reuse.then(|| shared.expired.take(shared, uid, bytes)).flatten();
+        let spare = if let Some((file, length)) = expired {
             let rest = bytes - length;
             let has_rest = (1..=plenty).contains(&rest) && shared.disk.reserve(&file, length, rest).is_ok();
             Spare { bytes: if has_rest { bytes } else { length }, is_reused: true, made: Instant::now() }
@@ -99,7 +97,7 @@ impl Spares {
             return Some(spare.bytes);
         }
         // The topic's durability may have changed since the previous segment.
-        if spare.is_reused && durability == Durability::PageCache && shared.files.use_reused(uid) {
+        if spare.is_reused && shared.reused.allows(uid, durability) && shared.files.use_reused(uid) {
             shared.reused.add(segment);
             return Some(spare.bytes);
         }

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use serde::Serialize;
 use walrus_client::protocol::ErrorCode;
 use walrus_client::protocol::metrics::PeerLink;
-use walrus_client::protocol::status::{ClusterReport, Health, Member, Problem, Severity, problems};
+use walrus_client::protocol::status::{Affected, ClusterReport, Health, Member, Problem, Severity, problems};
 use walrus_common::causes::{LeaderChangeCause, RecoveryCause};
 use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_common::level::Level;
@@ -43,6 +43,8 @@ struct Status {
     voters: BTreeSet<NodeId>,
     topics: u64,
     partitions: u64,
+    /// The topics of which a power cut can take acknowledged records.
+    page_cache_topics: Affected,
     /// Empty if the cluster has no majority.
     nodes: Vec<Node>,
 }
@@ -108,6 +110,7 @@ impl Status {
             voters: report.voters,
             topics: own.broker.topics,
             partitions: own.broker.partitions,
+            page_cache_topics: report.page_cache_topics,
             nodes,
         })
     }
@@ -138,6 +141,14 @@ impl Status {
             {
                 writeln!(out, "    {}", paint(output.color_stdout(), "2", &format!("see {runbook}")))?;
             }
+        }
+
+        let Affected { count: topics, examples } = &self.page_cache_topics;
+        if *topics > 0 {
+            let more = (*topics > examples.len() as u64).then_some("…");
+            let names = examples.iter().map(String::as_str).chain(more).collect::<Vec<_>>().join(", ");
+            let topics = count(*topics, "page-cache topic");
+            writeln!(out, "  note: a power cut can take acknowledged records of {topics}: {}", cell(&names))?;
         }
 
         if self.nodes.is_empty() {

@@ -11,9 +11,9 @@ use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
 use kafka_protocol::messages::{CreatePartitionsRequest, CreateTopicsRequest};
 use serde_json::json;
 use walrus_common::collections::CollectOrdered;
-use walrus_metadata::state::OWNER;
+use walrus_metadata::state::{DURABILITY, OWNER};
 
-use super::settings::{self, Changes, Durability, FLUSH, Setting, SettingArgs, Settings};
+use super::settings::{self, Changes, Durability, FLUSH, SettingArgs};
 use crate::admin::{count, did_you_mean};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
@@ -68,7 +68,10 @@ impl AlterArgs {
 }
 
 pub(super) fn create(session: &mut Session, args: &CreateArgs) -> Result<(), Failure> {
-    let changes = args.settings.changes(&[])?;
+    let mut changes = args.settings.changes(&[])?;
+    if args.settings.durability == Some(Durability::PageCache) {
+        changes.insert(DURABILITY.to_owned(), Some("page-cache".to_owned()));
+    }
     let mut seen = HashSet::new();
     if let Some(name) = args.names.iter().find(|name| !seen.insert(*name)) {
         return Err(Failure::Usage(format!("`{name}` is named twice")));
@@ -86,17 +89,7 @@ pub(super) fn create(session: &mut Session, args: &CreateArgs) -> Result<(), Fai
     let mut cluster = Cluster::connect(&session.config)?;
     // Validating all topics first means that an invalid argument creates none.
     for topic in &topics {
-        let would_be = args.send(&mut cluster, topic, true)?;
-        // Kafka's settings can make a topic `synced`, but none undoes a broker's default.
-        if args.settings.durability == Some(Durability::PageCache)
-            && would_be.is_some_and(|would_be| settings::is_synced(&settings_of(&would_be)))
-        {
-            return Err(Failure::Refused(format!(
-                "--durability: the broker's default is synced, which this command cannot lower; use `walrus-cli \
-                 register {} durability=page-cache`",
-                topic.name.as_str()
-            )));
-        }
+        args.send(&mut cluster, topic, true)?;
     }
 
     for topic in &topics {
@@ -156,11 +149,6 @@ fn send_creation(
     let result = result.ok_or_else(|| KafkaError::Protocol("the broker's response omits the topic".into()))?;
     check(result.error_code, result.error_message.as_deref())?;
     Ok(result)
-}
-
-fn settings_of(topic: &CreatableTopicResult) -> Settings {
-    let configs = topic.configs.iter().flatten();
-    configs.map(|it| (it.name.to_string(), Setting::new(it.value.as_deref(), it.config_source))).collect_ordered()
 }
 
 pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failure> {

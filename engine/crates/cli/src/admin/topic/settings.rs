@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 use serde::Serialize;
 use walrus_common::collections::CollectOrdered;
-use walrus_metadata::state::{LEADER_RACKS, ROTATION};
+use walrus_metadata::state::{DURABILITY, LEADER_RACKS, ROTATION};
 
 use crate::failure::Failure;
 use crate::kafka::settings::{SOURCE_TOPIC, describe, describe_one};
@@ -177,5 +177,6 @@ fn by_name(settings: &[DescribeConfigsResourceResult]) -> Settings {
 
 /// Returns true if the topic fsyncs every write.
 pub(super) fn is_synced(settings: &Settings) -> bool {
-    FLUSH.iter().any(|name| settings.get(*name).and_then(Setting::limit).is_some())
+    let flushes = FLUSH.iter().any(|name| settings.get(*name).and_then(Setting::limit).is_some());
+    flushes || settings.get(DURABILITY).is_some_and(|setting| setting.value == "synced")
 }

@@ -10,6 +10,7 @@ use serde::Serialize;
 use walrus_client::protocol::status::{Condition, PartitionRow};
 use walrus_common::collections::CollectOrdered;
 use walrus_common::types::Offset;
+use walrus_metadata::state::DURABILITY;
 
 use super::settings::{self, CLEANUP_POLICY, FLUSH, RETENTION_BYTES, RETENTION_MS, Setting, Settings};
 use crate::admin::partitions::{Disks, Partitions};
@@ -184,7 +185,7 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
         .collect_ordered();
 
     let names: Vec<&str> = topics.keys().copied().collect();
-    let shown = [CLEANUP_POLICY, RETENTION_MS, RETENTION_BYTES, FLUSH[0], FLUSH[1]];
+    let shown = [CLEANUP_POLICY, RETENTION_MS, RETENTION_BYTES, FLUSH[0], FLUSH[1], DURABILITY];
     let settings = settings::load(&mut cluster, &names, Some(&shown))?;
     let disks = Disks::load(&mut cluster, metadata.brokers.iter().map(|node| node.node_id.0), &session.output);
     let partitions = Partitions::load(session)?;
@@ -212,7 +213,7 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
     if is_tiered {
         columns.push(">BUCKET");
     }
-    columns.push("RETENTION");
+    columns.extend(["DURABILITY", "RETENTION"]);
 
     let mut table = Table::new(&columns);
     for it in &summaries {
@@ -221,7 +222,7 @@ pub(super) fn list(session: &mut Session, internal: bool) -> Result<(), Failure>
         if is_tiered {
             cells.push(show_size(it.remote_bytes));
         }
-        cells.push(it.retention());
+        cells.extend([or_dash(it.durability), it.retention()]);
         table.row(&cells);
     }
     Ok(table.print(output)?)

@@ -34,6 +34,9 @@ pub struct ClusterReport {
     /// The segments that would not survive the loss of a rack, and that the cluster cannot spread.
     #[serde(default, skip_serializing_if = "is_default")]
     pub exposure: Exposure,
+    /// The topics that acknowledge records before their fsync. Only `CLUSTER status` fills it in.
+    #[serde(default)]
+    pub page_cache_topics: Affected,
 }
 
 impl ClusterReport {
@@ -51,7 +54,7 @@ impl ClusterReport {
         }
 
         let ImpairedPartitions { unavailable, under_replicated, lost, reassigning } = &mut self.partitions;
-        for affected in [unavailable, under_replicated, lost, reassigning] {
+        for affected in [unavailable, under_replicated, lost, reassigning, &mut self.page_cache_topics] {
             affected.examples.retain(|name| shows_partition(name));
         }
     }
@@ -123,10 +126,10 @@ impl ImpairedPartitions {
     }
 }
 
-/// A number of partitions, and the first of their names.
+/// A number of partitions or topics, and the first of their names.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Affected {
-    /// The number of partitions.
+    /// How many there are.
     pub count: u64,
     /// At most 10 names.
     pub examples: Vec<String>,
@@ -135,7 +138,7 @@ pub struct Affected {
 impl Affected {
     const EXAMPLES_MAX: usize = 10;
 
-    /// Counts a partition.
+    /// Counts one more.
     pub fn add(&mut self, name: impl FnOnce() -> String) {
         self.count += 1;
         if self.examples.len() < Self::EXAMPLES_MAX {

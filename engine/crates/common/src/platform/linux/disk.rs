@@ -27,6 +27,14 @@ impl Disk for RealDisk {
         })
     }
 
+    fn bypass_cache(&self, file: &File) -> bool {
+        use rustix::fs::{OFlags, fcntl_setfl, fstatfs};
+        // No sector is larger than a block. Btrfs would buffer the writes anyway, and others may need more alignment.
+        let is_known =
+            |stats: rustix::fs::StatFs| matches!(stats.f_type as u32, EXT4 | XFS) && stats.f_bsize as u64 <= PAGE_BYTES;
+        fstatfs(file).is_ok_and(is_known) && fcntl_setfl(file, OFlags::DIRECT).is_ok()
+    }
+
     fn flush(&self, file: &File) -> io::Result<()> {
         file.sync_data()
     }

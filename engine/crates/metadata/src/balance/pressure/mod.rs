@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::collections::{CollectOrdered, SmallMap, SortCold};
-use walrus_common::types::{HandoverCause, NodeId, Pressure, Rotation};
+use walrus_common::types::{Durability, HandoverCause, NodeId, Pressure, Rotation};
 
 use super::{Leases, Plan, STEPS_MAX};
 use crate::placement::{Records, Rules, replaced};
@@ -49,6 +49,7 @@ struct Candidate<'a> {
     partition: &'a PartitionInfo,
     recent_bytes: u64,
     may_rotate: bool,
+    is_synced: bool,
     is_large_enough: bool,
     /// The leader comes first.
     next: Vec<NodeId>,
@@ -97,7 +98,9 @@ impl Planner<'_> {
     fn relieve(&mut self, giver: NodeId, candidates: &mut [Candidate<'_>]) {
         let mut held: Vec<&mut Candidate<'_>> = candidates.iter_mut().filter(|it| it.next.contains(&giver)).collect();
         let total_bytes: u64 = held.iter().map(|it| it.recent_bytes).sum();
-        held.retain(|it| it.may_rotate);
+        // A synced segment has no backlog to leave behind. If it saturates this node by itself, it would the next too.
+        let is_out_of_space = self.is_out_of_space(giver);
+        held.retain(|it| it.may_rotate && (is_out_of_space || !it.is_synced || it.recent_bytes <= total_bytes / 4 * 3));
         let hottest_bytes = held.iter().map(|it| it.recent_bytes).max().unwrap_or(0);
 
         // Clients do not notice a new follower, and a segment that ends anyway costs no further rollover.
@@ -124,8 +127,13 @@ impl Planner<'_> {
         }
     }
 
+    fn is_out_of_space(&self, node_id: NodeId) -> bool {
+        self.state.spaces.get(&node_id).is_none_or(|space| space.pressure().is_high())
+    }
+
     /// Returns the best replicas without `giver` whose new nodes have room, starting with the leader.
     fn best_replicas(&mut self, giver: NodeId, candidate: &Candidate<'_>) -> Option<Vec<NodeId>> {
+        let is_out_of_space = self.is_out_of_space(giver);
         let Planner { state, rules, expected, givers } = self;
         let current = &candidate.next[..];
         let rule = rules.get(state, current.len());
@@ -135,7 +143,6 @@ impl Planner<'_> {
             rule.listed_from(giver).filter(|set| set.iter().all(|node_id| stays(node_id) || has_room(node_id)));
 
         // A backlog drains by itself, so the partition waits for a listed set. A lack of space lasts, and outranks the list.
-        let is_out_of_space = state.spaces.get(&giver).is_none_or(|space| space.pressure().is_high());
         let others = rule.nodes_after(giver).filter(|to| is_out_of_space && !current.contains(to) && has_room(to));
         let sets = listed.map(<[NodeId]>::to_vec).chain(others.map(|to| replaced(current, giver, to)));
 
@@ -176,6 +183,7 @@ impl<'a> Candidate<'a> {
             partition,
             recent_bytes: hot.recent_bytes,
             may_rotate,
+            is_synced: state.topic_of(partition).config.effective_durability() == Durability::Synced,
             is_large_enough: is_large_enough(state, partition, hot),
             next: last.leader_and_followers(),
             is_moved: false,

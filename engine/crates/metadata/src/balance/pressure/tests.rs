@@ -76,6 +76,17 @@ fn a_partition_moves_to_the_listed_set_with_most_room_and_keeps_its_leader_if_it
 }
 
 #[test]
+fn a_synced_partition_that_saturates_its_node_by_itself_moves_only_for_space() {
+    for (rates, full, moves) in [([100, 0], &[][..], 0), ([100, 100], &[], 1), ([100, 0], &[2], 1)] {
+        let mut state = six_nodes(2);
+        state.topics.get_mut("t").expect("was created").config.set("flush.messages", Some("1"));
+        fill_disks(&mut state, full);
+        let hot = reports(&state, &rates);
+        assert_eq!(rotate(&mut state, &[0, 100, 0, 0, 0, 0], &hot), moves, "{rates:?}, {full:?}");
+    }
+}
+
+#[test]
 fn only_a_lack_of_space_takes_a_partition_off_the_list() {
     for (full, replicas) in [(&[][..], [[1, 2, 3]]), (&[2], [[1, 5, 3]])] {
         let mut state = six_nodes(1);

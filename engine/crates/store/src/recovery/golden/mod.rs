@@ -53,6 +53,7 @@ fn binary_structures() {
         FenceEntry { forgotten: true, clean_length: Some(6), ..fence }.encode().to_vec(),
         ReuseMark { written_end: 5 }.encode().to_vec(),
         FenceEntry { index_limit: Some(7), ..fence }.encode().to_vec(),
+        crate::format::DurableRange { start: 5, end: FlushedMark { position: 6, index: 7 } }.encode().to_vec(),
     ];
     golden::check_bytes(golden::fixture!("structures.hex"), structures);
 }

@@ -7,6 +7,20 @@ use walrus_common::types::{Durability, SegmentUid};
 use super::{FooterState, State};
 use crate::format::FlushedMark;
 
+/// Where a write has put its batches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stored {
+    /// They belong to a page-cache segment.
+    InPageCache,
+    /// They belong to a synced segment, but are only in the page cache.
+    Deferred,
+    InFile,
+    /// They are durable in the file, but its header only in the journal.
+    InFileAndJournal,
+    /// The journal has them, or the range that they have in a reused file.
+    InJournal,
+}
+
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "`check_durability` has the few rules that connect them")]
 pub(super) struct DurabilityState {
@@ -16,8 +30,10 @@ pub(super) struct DurabilityState {
     active: bool,
     /// This handle has written to the file.
     written: bool,
-    /// The current half of the journal holds batches of this segment.
-    journaled: bool,
+    /// The last generation of the journal that holds batches of this segment.
+    generation: Option<u64>,
+    /// File position after the last batch of a synced segment that replay would not restore or mark as flushed.
+    unjournaled_end: u64,
     /// The segment may have a [clean marker](crate::flush::clean_marker), so new batches stay pending. The flag is set
     /// before the marker is written and reset after it is removed. Otherwise a power failure could lose records of a
     /// replica that claims to be complete.
@@ -30,8 +46,8 @@ pub(super) struct DurabilityState {
     deferred_end: u64,
     /// The last append was deferred. The followers can commit it before this replica has written it.
     last_append_is_deferred: bool,
-    /// The end of the last copy in the [writeback journal](crate::flush::writeback_journal). Each copy starts where the
-    /// durable data ends, so everything below this is durable.
+    /// The end of the last batch in the [journal](crate::write::journal). Each copy starts where the durable data ends,
+    /// so everything below this is durable.
     copied: FlushedMark,
     /// The first write truncates a torn file. Only an fsync keeps its bytes from coming back after a power failure.
     replaces_torn_file: bool,
@@ -84,16 +100,27 @@ impl State {
         self.durability.deferred_end > self.fsynced_position()
     }
 
-    /// Records a successful write to a synced segment. `deferred_end` is its end if its fsync was deferred.
-    pub(crate) fn record_deferral(&mut self, deferred_end: Option<u64>) {
-        self.durability.deferred_end = deferred_end.unwrap_or(0);
+    /// Records where the last write, up to `end`, has put its batches.
+    pub(crate) fn record_stored(&mut self, stored: Stored, end: FlushedMark) {
+        self.durability.deferred_end = if stored == Stored::Deferred { end.position } else { 0 };
+        if matches!(stored, Stored::InJournal | Stored::InFileAndJournal) {
+            self.record_copy(end);
+        }
+        if matches!(stored, Stored::Deferred | Stored::InFile | Stored::InFileAndJournal) {
+            self.durability.unjournaled_end = end.position;
+        }
+    }
+
+    /// Returns true if a synced segment has batches above its flushed mark that the journal knows nothing of.
+    pub(crate) fn has_unjournaled(&self) -> bool {
+        self.durability.unjournaled_end > self.fsynced_position()
     }
 
     pub(crate) fn copied(&self) -> FlushedMark {
         self.durability.copied
     }
 
-    /// Returns true if some batches are durable only in the writeback journal.
+    /// Returns true if some batches are durable only in the journal.
     pub(crate) fn relies_on_copy(&self) -> bool {
         self.copied().position > self.fsynced_position()
     }
@@ -113,6 +140,10 @@ impl State {
 
     pub(crate) fn record_copy(&mut self, end: FlushedMark) {
         self.durability.copied = end;
+    }
+
+    pub(crate) fn replaces_torn_file(&self) -> bool {
+        self.durability.replaces_torn_file
     }
 
     /// Records that recovery has found a file without a valid record.
@@ -141,9 +172,9 @@ impl State {
         replace(&mut self.durability.active, active) != active
     }
 
-    /// Records whether the current half of the journal has a batch of the segment. Returns true if that is a change.
-    pub(crate) fn set_journaled(&mut self, journaled: bool) -> bool {
-        replace(&mut self.durability.journaled, journaled) != journaled
+    /// Records that a generation of the journal has a batch of the segment. Returns true if it is the first.
+    pub(crate) fn enter_generation(&mut self, number: u64) -> bool {
+        self.durability.generation.replace(number) != Some(number)
     }
 
     /// Returns the start and the end of about `bytes` of the oldest backlog, which the caller must fsync. The end is

@@ -31,6 +31,8 @@ pub(super) struct FileState {
     reserved_end: u64,
     /// The file has a reuse mark, and old bytes after its batches. See [`crate::write::reuse`].
     is_reused: bool,
+    /// The next write must trim the file first.
+    is_trim_due: bool,
     /// When space was last reserved.
     reserved_at: Option<Instant>,
     /// When this handle created the file.
@@ -83,6 +85,14 @@ impl State {
     /// Records whether the file holds old bytes. Returns true if that is a change.
     pub(crate) fn set_reused(&mut self, is_reused: bool) -> bool {
         std::mem::replace(&mut self.file.is_reused, is_reused) != is_reused
+    }
+
+    pub(crate) fn is_trim_due(&self) -> bool {
+        self.file.is_trim_due && self.is_reused()
+    }
+
+    pub(crate) fn request_trim(&mut self) {
+        self.file.is_trim_due = true;
     }
 
     /// Returns how long ago this handle created the file, if it did.

@@ -4,6 +4,7 @@
 //! simulation, run [`State::check`] whenever the lock is released.
 
 mod admission;
+mod committing;
 mod durability;
 mod file;
 mod footer;
@@ -14,6 +15,8 @@ use std::ops::{Deref, DerefMut};
 use parking_lot::MutexGuard;
 
 pub(crate) use self::admission::OVERRUN_FROM_BYTES;
+pub(crate) use self::committing::{Need, SMALL_BYTES_MAX};
+pub(crate) use self::durability::Stored;
 pub(crate) use self::file::Contents;
 pub(crate) use self::footer::FooterState;
 use super::Inner;

@@ -18,6 +18,7 @@ use crate::Fsync;
 use crate::StoreError;
 use crate::buffer::batch::{Batch, FILLER_BYTES_MAX, Incoming};
 use crate::buffer::pool::Pool;
+use crate::flush::throttle::ALLOWANCE_BYTES;
 use crate::format::{BATCH_HEADER_BYTES, DATA_START};
 use crate::write::group_commit::WRITE_HERE_BYTES_MIN;
 
@@ -30,14 +31,17 @@ const SMALL_ALIGNMENT_BYTES: u64 = 32 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct WriteState {
     /// Batches waiting to be written. Only the last one accepts records.
-    pending: VecDeque<Batch>,
-    /// The size of those batches and of the one that is being written.
-    pending_bytes: u64,
+    pub(super) pending: VecDeque<Batch>,
+    /// The batches of a synced segment that precede those, and their size. See [`super::committing`].
+    pub(super) closed: VecDeque<Arc<Batch>>,
+    pub(super) closed_bytes: u64,
+    /// The size of all batches that are not stored yet.
+    pub(super) pending_bytes: u64,
     next_index: u64,
     /// The segment has been handed to the write queue.
-    queued: bool,
+    pub(super) queued: bool,
     /// A thread has the write slot, to write a batch, to create or trim the file, or to update the fence entry.
-    in_flight: bool,
+    pub(super) in_flight: bool,
     /// See [`crate::Segment::written_bytes`].
     written_bytes: u64,
 }
@@ -47,9 +51,10 @@ impl WriteState {
         WriteState { next_index, ..WriteState::default() }
     }
 
-    /// Returns the first index that no write has begun for.
+    /// Returns the first index of the batches that this state holds. A page-cache write takes its batch along.
     fn first_pending(&self) -> u64 {
-        self.pending.front().map_or(self.next_index, |batch| batch.base_index)
+        let first = self.closed.front().map(|batch| &**batch).or(self.pending.front());
+        first.map_or(self.next_index, |batch| batch.base_index)
     }
 
     /// Returns the last pending batch, with space reserved for `bytes` more. If it does not satisfy `fits`, adds a
@@ -97,7 +102,7 @@ impl State {
     }
 
     pub(crate) fn has_pending(&self) -> bool {
-        !self.writing.pending.is_empty()
+        !self.writing.pending.is_empty() || !self.writing.closed.is_empty()
     }
 
     /// Returns true if no batch is pending and the write slot is free.
@@ -127,6 +132,7 @@ impl State {
         }
         let bytes = incoming.bytes();
         pool.check_size(bytes)?;
+        self.check_share(durability, pool)?;
         if durability == Durability::PageCache {
             self.pad_before(bytes, pool);
         }
@@ -139,7 +145,10 @@ impl State {
             Incoming::List { bytes, count } => batch.push_encoded(bytes, count),
             Incoming::RecordBatch { batch: records, base_offset } => {
                 batch.push_encoded(&records.place(base_offset + first_index), 0);
-                batch.push_encoded(records.rest(), count);
+                let (checksum, covered_bytes) = records.checksum();
+                let (uncovered, covered) = records.rest().split_at(records.rest().len() - covered_bytes);
+                batch.push_encoded(uncovered, 0);
+                batch.push_checksummed(covered, checksum, count);
             }
         }
         self.writing.next_index += count;
@@ -157,6 +166,7 @@ impl State {
         durability: Durability,
         pool: &Arc<Pool>,
     ) -> Result<(), StoreError> {
+        self.check_share(durability, pool)?;
         let first_index = self.writing.next_index;
         let fits = |batch: &Batch| batch.is_raw() && batch.has_capacity(bytes.len(), durability);
         let batch = self.writing.reserve(bytes.len(), fits, || Batch::raw(first_index, pool))?;
@@ -164,6 +174,12 @@ impl State {
         batch.push_encoded(bytes, end_index - first_index);
         self.writing.next_index = end_index;
         Ok(())
+    }
+
+    /// Fails if a loud synced segment would take the last of the pool, for which the quiet ones would then wait.
+    fn check_share(&self, durability: Durability, pool: &Pool) -> Result<(), StoreError> {
+        let is_loud = durability == Durability::Synced && self.writing.pending_bytes > ALLOWANCE_BYTES;
+        if is_loud && pool.is_nearly_empty() { Err(StoreError::PoolEmpty) } else { Ok(()) }
     }
 
     /// Pads the last pending batch to the next alignment boundary if appending `bytes` would cross that boundary and
@@ -227,33 +243,46 @@ impl State {
         self.writing.next_index += count;
     }
 
-    /// Adds the batch that was in flight to the file's data.
-    pub(crate) fn record_write(&mut self, batch_bytes: u64, records: &Range<u64>) {
+    /// Adds the batches that were in flight to the file's data. Returns those that the state has held, so that the
+    /// caller can free them outside the lock.
+    pub(crate) fn record_write(&mut self, bytes: u64, records: &Range<u64>) -> Vec<Arc<Batch>> {
+        let count = self.writing.closed.partition_point(|batch| batch.end_index() <= records.end);
+        let written: Vec<_> = self.writing.closed.drain(..count).collect();
         assert_eq!(records.end, self.writing.first_pending(), "invariant 1: a write must end at the pending records");
-        self.writing.written_bytes += batch_bytes - BATCH_HEADER_BYTES as u64;
-        self.writing.pending_bytes -= batch_bytes;
-        self.file.add_batch(records.start, batch_bytes);
+
+        if written.is_empty() {
+            self.file.add_batch(records.start, bytes);
+        }
+        for batch in &written {
+            self.writing.closed_bytes -= batch.total_bytes() as u64;
+            self.file.add_batch(batch.base_index, batch.total_bytes() as u64);
+        }
+        self.writing.written_bytes += bytes - (count.max(1) * BATCH_HEADER_BYTES) as u64;
+        self.writing.pending_bytes -= bytes;
+        written
     }
 
-    /// Fails the segment, and returns its pending batches so that the caller can free them outside the lock. Only the
-    /// first failure is kept. Unless `ends_write`, a write may still be in flight, and its result must be discarded.
-    pub(crate) fn fail(&mut self, failure: StoreError, local_end: u64, ends_write: bool) -> VecDeque<Batch> {
+    /// Fails the segment, and returns its batches so that the caller can free them outside the lock. Only the first
+    /// failure is kept. Unless `ends_write`, a write may still be in flight, and its result must be discarded.
+    pub(crate) fn fail(&mut self, failure: StoreError, local_end: u64, ends_write: bool) -> impl Sized + use<> {
         self.admission.fail(failure);
         self.writing.next_index = local_end;
         self.writing.pending_bytes = 0;
         self.writing.in_flight &= !ends_write;
-        std::mem::take(&mut self.writing.pending)
+        self.writing.closed_bytes = 0;
+        (std::mem::take(&mut self.writing.pending), std::mem::take(&mut self.writing.closed))
     }
 
     /// Frees the memory of the empty queue, because the handle lives for as long as the segment is retained.
     pub(super) fn shrink_pending(&mut self) {
         self.writing.pending.shrink_to_fit();
+        self.writing.closed.shrink_to_fit();
     }
 
     pub(super) fn check_writing(&self, uid: SegmentUid, local_end: u64) {
-        let WriteState { pending, pending_bytes, next_index, in_flight, .. } = &self.writing;
+        let WriteState { pending, closed, pending_bytes, next_index, in_flight, .. } = &self.writing;
         let first = self.writing.first_pending();
-        let end = pending.back().map_or(*next_index, Batch::end_index);
+        let end = pending.back().or(closed.back().map(|batch| &**batch)).map_or(*next_index, Batch::end_index);
         assert!(first == local_end || *in_flight && first > local_end, "invariant 2: segment {uid} skipped to {first}");
         assert_eq!(end, *next_index, "invariant 2: the batches of segment {uid} must end at its next index");
         assert!(!self.is_drained() || *pending_bytes == 0, "segment {uid} has miscounted its pending bytes");

@@ -10,10 +10,15 @@
 //!
 //! 1. The file has a durable [`ReuseMark`] before it gets a segment's name, and keeps it until it is *trimmed*, which
 //!    means that the old bytes are durably cut off. It is an ordinary file from then on, and can get its footer.
-//! 2. Each write advances the reuse mark before it is acknowledged. After a process crash, the file ends there.
-//! 3. After a power failure, any page that was not fsynced may still hold old bytes, so the file ends at the flushed
-//!    mark. An fsync therefore counts only once that mark is durable too. This would double the fsyncs of a synced
-//!    segment, so only page-cache segments get reused files.
+//! 2. After a power failure, any page that was not fsynced may still hold old bytes, so the file ends at the flushed
+//!    mark. An fsync therefore counts only once that mark is durable too.
+//! 3. A page-cache write advances the reuse mark before it is acknowledged. After a process crash, the file ends at the
+//!    higher of the two marks.
+//! 4. A synced write is acknowledged only once the journal has its [range](crate::format::DurableRange), which gets
+//!    there with the batches or after they are durable. Replay advances the flushed mark over adjoining ranges, before
+//!    the file is trimmed. A segment gets a reused file only once, so no range of an earlier file applies to it.
+//!
+//! This assumes that the device writes each sector either whole or not at all.
 //!
 //! *Invariant:* old bytes leave the disk. They wait for at most [`HOLD_TIME`] as an expired file, as a spare file, and
 //! in a segment's file. An untrimmed file has a second name, `.reused`, by which the next startup finds it.
@@ -24,13 +29,13 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, IoSlice};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use walrus_common::platform::disk::Disk;
-use walrus_common::types::SegmentUid;
+use walrus_common::types::{Durability, PartitionId, SegmentUid};
 
 use crate::disk::segment_files::Files;
 use crate::flush::background;
@@ -50,6 +55,10 @@ const BLOCK_BYTES: u64 = 4096;
 pub(crate) struct Reused {
     /// Each handle, and when it got its file.
     segments: Mutex<BTreeMap<SegmentUid, (Arc<Inner>, Instant)>>,
+    /// The number of each partition's last segment that got a reused file.
+    last_numbers: Mutex<BTreeMap<PartitionId, u64>>,
+    /// The store has [`crate::format::STORE_VERSION`], so no earlier release can open it and miss the ranges.
+    allows_synced: AtomicBool,
     total: AtomicU64,
 }
 
@@ -61,10 +70,25 @@ impl Store {
 }
 
 impl Reused {
+    /// Returns true if the segment may get a reused file.
+    pub(crate) fn allows(&self, uid: SegmentUid, durability: Durability) -> bool {
+        let is_first = self.last_numbers.lock().get(&uid.partition_id).is_none_or(|last| *last < uid.number);
+        is_first && (durability == Durability::PageCache || self.allows_synced())
+    }
+
+    pub(crate) fn allows_synced(&self) -> bool {
+        self.allows_synced.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_allows_synced(&self, is_allowed: bool) {
+        self.allows_synced.store(is_allowed, Ordering::Release);
+    }
+
     /// Records that the segment's file is a reused one. The caller has the write slot.
     pub(crate) fn add(&self, segment: &Arc<Inner>) {
         segment.state().set_reused(true);
         self.segments.lock().insert(segment.spec.uid, (Arc::clone(segment), Instant::now()));
+        self.last_numbers.lock().insert(segment.spec.uid.partition_id, segment.spec.uid.number);
         self.total.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -130,8 +154,10 @@ pub(crate) fn blank_header_page() -> [u8; DATA_START as usize] {
     page
 }
 
-/// Trims a segment's file unless a write is in flight. Returns false in that case.
+/// Trims a segment's file unless a write is in flight. In that case returns false, and the next write trims it, because
+/// a saturated segment may never be idle.
 fn try_trim(segment: &Arc<Inner>) -> bool {
+    segment.state().request_trim();
     if !segment.state().take_write_slot() {
         return false;
     }
@@ -141,7 +167,7 @@ fn try_trim(segment: &Arc<Inner>) -> bool {
         segment.fail(&error, "fsync");
     }
     if segment.release_write_slot() {
-        segment.shared.queue.push(Arc::clone(segment));
+        segment.enqueue();
     }
     true
 }

@@ -1,4 +1,4 @@
-//! Invariant 11. The store's threads are stopped, and each test runs the schedule itself.
+//! Invariant 11 for the copies of page-cache segments. The store's threads are stopped, and each test runs the schedule itself.
 //!
 //! A power failure cuts every segment file at its flushed mark, so a file that was never fsynced loses its header too.
 
@@ -6,11 +6,12 @@ use tokio::time::Instant;
 
 use super::faults::without_threads;
 use super::*;
+use crate::flush::copies::COPY_BYTES_MAX;
 use crate::flush::writeback::{Schedule, TURN_PAUSE};
-use crate::flush::writeback_journal::{COPY_BYTES_MAX, FILE_BYTES, FILE_NAMES, STAGE_TIME};
 use crate::inspect::StoppedStore;
 use crate::recovery::marks::Marks;
-use crate::write::journal::PAGE;
+use crate::write::journal::replay::FORMER_FILE_NAMES;
+use crate::write::journal::{STAGE_TIME, ZONE_BYTES};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
@@ -31,11 +32,7 @@ fn open_replica(store: &Store, partition: u64) -> Segment {
     store.open_replica(cached(partition), Arc::new(NoopObserver)).unwrap().0
 }
 
-fn journal_files(dir: &Path) -> usize {
-    FILE_NAMES.iter().filter(|name| dir.join(name).exists()).count()
-}
-
-fn cut_power(store: Store, dir: &Path) {
+pub(super) fn cut_power(store: Store, dir: &Path) {
     for uid in store.list().unwrap() {
         let file = segment_file(&store, uid);
         if recovery::read_footer(&file, &RealDisk, uid).unwrap().is_none() {
@@ -50,7 +47,10 @@ impl Fixture {
     fn new(partitions: u64) -> Self {
         let (dir, store, disk) = new_store();
         let now = Instant::now() + Duration::from_hours(1);
-        *without_threads(&store).background.schedule.lock() = Schedule::new(INTERVAL, now);
+        let shared = without_threads(&store);
+        *shared.background.schedule.lock() = Schedule::new(INTERVAL, now);
+        // The fsyncs of its growth would be counted.
+        (0..5).for_each(|_| shared.journal.grow(shared));
         let segments = (1..=partitions).map(|partition| store.create(cached(partition))).collect();
         Fixture { store, disk, segments, now, dir }
     }
@@ -98,7 +98,6 @@ impl Fixture {
         let counts: Vec<u64> = self.segments.iter().map(inspect).collect();
         drop(stopped);
         let (store, _) = store_on(self.dir.path());
-        assert_eq!(journal_files(self.dir.path()), 0);
         for (before, count) in self.segments.iter().zip(&counts) {
             expect(&store.recover(*before.spec()).unwrap().0, 0..*count);
             assert!(!store.running.shared.is_suspect(before.spec().uid), "its header is intact");
@@ -117,11 +116,16 @@ fn small_writes_share_one_fsync_and_survive_a_power_failure() {
 }
 
 #[test]
-fn the_rounds_of_even_one_segment_overwrite_zeros_in_the_journal() {
-    let mut fixture = Fixture::new(1);
-    let path = fixture.dir.path().join(FILE_NAMES[0]);
-    let pages = [(); 3].map(|()| (fixture.trickle(), path.metadata().unwrap().len() / PAGE));
-    assert_eq!(pages, [(1, 2), (1, 2), (1, 4)]);
+fn the_copies_that_an_earlier_release_has_left_in_files_of_their_own_are_replayed() {
+    for name in FORMER_FILE_NAMES {
+        let mut fixture = Fixture::new(2);
+        fixture.trickle();
+        let dir = fixture.dir.path().to_owned();
+        std::fs::rename(dir.join("journal"), dir.join(name)).unwrap();
+        cut_power(fixture.store, &dir);
+        expect(&store_on(&dir).0.recover(cached(2)).unwrap().0, 0..1);
+        assert!(!dir.join(name).exists());
+    }
 }
 
 #[test]
@@ -135,11 +139,11 @@ fn a_large_portion_gets_its_own_fsync_between_two_copies() {
 }
 
 #[test]
-fn no_record_is_lost_while_the_files_take_turns() {
-    for rounds in (FILE_BYTES / PAGE..4 * FILE_BYTES / PAGE).step_by(7) {
-        let mut fixture = Fixture::new(4);
-        assert!((0..rounds).all(|_| fixture.trickle() <= 2), "the fsyncs are spread out");
-        assert_eq!(fixture.survivors(), [rounds; 4]);
+fn no_record_is_lost_while_the_generations_take_turns() {
+    for rounds in (ZONE_BYTES / DATA_START / 4..2 * ZONE_BYTES / DATA_START).step_by(23) {
+        let mut fixture = Fixture::new(6);
+        assert!((0..rounds).all(|_| fixture.trickle() <= 5), "the fsyncs are spread out");
+        assert_eq!(fixture.survivors(), [rounds; 6]);
     }
 }
 
@@ -149,7 +153,6 @@ fn idle_segments_are_fsynced_gradually_and_then_cost_nothing() {
     fixture.trickle();
     assert_eq!(fixture.pass(STAGE_TIME), 0);
     assert_eq!([(); 5].map(|()| fixture.pass(STAGE_TIME / 4)), [2, 2, 2, 2, 0]);
-    assert_eq!(journal_files(fixture.dir.path()), 0);
     // The schedule would deadlock if it still looked at one of them.
     let segments = fixture.segments.clone();
     let locked: Vec<_> = segments.iter().map(|segment| segment.inner().state()).collect();
@@ -159,18 +162,13 @@ fn idle_segments_are_fsynced_gradually_and_then_cost_nothing() {
 }
 
 #[test]
-fn a_full_disk_or_a_failed_read_falls_back_to_separate_fsyncs() {
-    for fault in [Fault::Full, Fault::Unreadable] {
-        let mut fixture = Fixture::new(3);
-        // These two use up the space that the journal has allocated.
-        fixture.trickle();
-        fixture.trickle();
-        fixture.disk.set(fault);
-        assert_eq!(fixture.trickle(), 3);
-        fixture.disk.set(Fault::None);
-        assert_eq!(fixture.trickle(), 1);
-        assert_eq!(fixture.survivors(), [4; 3]);
-    }
+fn a_failed_read_falls_back_to_separate_fsyncs() {
+    let mut fixture = Fixture::new(3);
+    fixture.disk.set(Fault::Unreadable);
+    assert_eq!(fixture.trickle(), 3);
+    fixture.disk.set(Fault::None);
+    assert_eq!(fixture.trickle(), 1);
+    assert_eq!(fixture.survivors(), [2; 3]);
 }
 
 #[test]
@@ -215,7 +213,8 @@ fn after_a_failed_fsync_the_copies_are_kept_for_the_next_start() {
     fixture.disk.set(Fault::None);
     let failed = std::mem::replace(&mut fixture.segments, [3, 4].map(|it| fixture.store.create(cached(it))).into());
     assert!(failed.iter().all(|segment| segment.failure().is_some()));
-    assert_eq!(fixture.trickle(), 2);
+    assert_eq!(fixture.trickle(), 1);
+    (0..4).for_each(|_| _ = fixture.pass(STAGE_TIME));
     fixture.segments.extend(failed);
     assert_eq!(fixture.survivors(), [1; 4]);
 }
@@ -239,7 +238,7 @@ fn a_replica_that_is_deleted_and_fetched_again_does_not_get_its_old_flushed_mark
         fixture.store.remove(cached(1).uid).unwrap();
         open_replica(&fixture.store, 1)
     });
-    (0..2).for_each(|_| _ = fixture.pass(STAGE_TIME));
+    (0..3).for_each(|_| _ = fixture.pass(STAGE_TIME));
     assert_eq!(fixture.survivors(), [1, 3]);
 }
 
@@ -260,31 +259,20 @@ fn after_a_power_failure_the_journal_is_kept_until_a_replay_succeeds() {
     cut_power(fixture.store, fixture.dir.path());
     fixture.disk.set(Fault::Flush { errno: libc::EIO });
     assert!(Store::open_on(StoreConfig::new(fixture.dir.path()), fixture.disk).is_err());
-    assert_eq!(journal_files(fixture.dir.path()), 1);
     expect(&store_on(fixture.dir.path()).0.recover(cached(1)).unwrap().0, 0..1);
 }
 
 #[test]
-#[cfg(target_os = "linux")]
 fn after_a_process_crash_a_copied_segment_is_suspect_only_if_its_replay_fails() {
-    let mut fixture = Fixture::new(3);
-    fixture.trickle();
-    fixture.append();
-    let [closed, unwritable] = [2, 3].map(|partition| fixture.store.running.shared.files.path(cached(partition).uid));
-    crash(fixture.store);
-    let aside = fixture.dir.path().join("aside");
-    std::fs::rename(&closed, &aside).and_then(|()| std::fs::create_dir(&closed)).unwrap();
-    std::fs::remove_file(&unwritable).and_then(|()| std::os::unix::fs::symlink("/dev/full", &unwritable)).unwrap();
-
-    let (store, _) = store_on(fixture.dir.path());
-    let shared = &store.running.shared;
-    let outcome =
-        |partition| (shared.flushed.lock().has(cached(partition).uid), shared.is_suspect(cached(partition).uid));
-    assert_eq!([1, 2, 3].map(outcome), [(true, false), (false, false), (false, true)]);
-
-    std::fs::remove_dir(&closed).and_then(|()| std::fs::rename(&aside, &closed)).unwrap();
-    for partition in [1, 2] {
-        expect(&store.recover(cached(partition)).unwrap().0, 0..2);
+    for fails in [false, true] {
+        let mut fixture = Fixture::new(1);
+        fixture.trickle();
+        fixture.append();
+        crash(fixture.store);
+        fixture.disk.set(if fails { Fault::OneFlush } else { Fault::None });
+        let store = Store::open_on(StoreConfig::new(fixture.dir.path()), fixture.disk).unwrap();
+        assert_eq!(store.running.shared.is_suspect(cached(1).uid), fails);
+        expect(&store.recover(cached(1)).unwrap().0, 0..2);
     }
 }
 
@@ -308,17 +296,17 @@ fn after_a_process_crash_no_failed_read_makes_a_copied_segment_suspect() {
 }
 
 #[test]
-fn a_shutdown_fsyncs_the_segments_of_both_files() {
+fn a_shutdown_fsyncs_the_segments_of_both_generations() {
     let mut fixture = Fixture::new(2);
     fixture.trickle();
     fixture.pass(STAGE_TIME);
     let idle = std::mem::replace(&mut fixture.segments[0], fixture.store.create(cached(3)));
     fixture.trickle();
-    assert_eq!(journal_files(fixture.dir.path()), 2);
     let shared = &fixture.store.running.shared;
     shared.background.schedule.lock().flush_all(shared);
     assert!(fixture.segments.iter().chain([&idle]).all(|segment| segment.inner().state().is_fsynced()));
-    assert_eq!(journal_files(fixture.dir.path()), 0);
+    shared.journal.close(shared);
+    assert_eq!(fixture.dir.path().join("journal").metadata().unwrap().len(), DATA_START);
 }
 
 #[test]
@@ -333,7 +321,7 @@ fn a_copy_earns_a_clean_marker_which_is_void_without_the_journal() {
         flush::clean_marker::start(&fixture.store.running.shared).unwrap().join().unwrap();
         cut_power(fixture.store, fixture.dir.path());
         if is_lost {
-            std::fs::remove_file(fixture.dir.path().join(FILE_NAMES[0])).unwrap();
+            std::fs::remove_file(fixture.dir.path().join("journal")).unwrap();
         }
         let (store, _) = store_on(fixture.dir.path());
         let replica = open_replica(&store, 1);
