@@ -30,8 +30,8 @@ pub enum Error {
     },
     /// The directory has the format of an earlier or a later release. Nothing in it was changed.
     #[error(
-        "{path} has store format {found}, but this library reads only formats {STORE_VERSION_MIN} to {STORE_VERSION}. No \
-         file was changed. Read the records with the release that wrote them, and append them to a log in a new \
+        "{path} has store format {found}, but this library reads only formats {STORE_VERSION_MIN} to {STORE_VERSION}. \
+         No file was changed. Read the records with the release that wrote them, and append them to a log in a new \
          directory; see docs/operating.md#upgrades"
     )]
     UnsupportedFormat {

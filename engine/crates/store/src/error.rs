@@ -97,8 +97,8 @@ pub enum StoreError {
     },
     /// The directory has a format that this release does not know. Nothing in it was changed.
     #[error(
-        "{path} has store format {found}, but this release reads only formats {STORE_VERSION_MIN} to {STORE_VERSION}. No \
-         file was changed. Run the release that has written this directory; see docs/operating.md#upgrades"
+        "{path} has store format {found}, but this release reads only formats {STORE_VERSION_MIN} to {STORE_VERSION}. \
+         No file was changed. Run the release that has written this directory; see docs/operating.md#upgrades"
     )]
     UnknownFormat {
         /// Path of `store.json`.

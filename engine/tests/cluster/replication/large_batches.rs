@@ -82,7 +82,7 @@ fn a_write_that_fails_halfway_on_the_leader_does_not_reach_its_followers() {
     // SAFETY: ignoring a signal installs no handler. The nodes inherit this, and get `EFBIG` instead of being killed.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
     let cluster = start(3, &[]);
-    cluster.register("t", &[]);
+    cluster.register("t", &["durability=page-cache"]);
     let leader = cluster.leader(1, "t");
     let mut producer = Producer::default();
     // The segment must be the node's largest file.
@@ -103,7 +103,7 @@ fn a_write_that_fails_halfway_on_the_leader_does_not_reach_its_followers() {
 fn a_follower_rejects_batches_that_are_zeroed_on_their_way_and_gets_them_again() {
     // With TLS, the leader sends copies.
     let cluster = Cluster::start_open(3, &[FAILOVER]);
-    cluster.register("t", &[]);
+    cluster.register("t", &["durability=page-cache"]);
     let leader = cluster.leader(1, "t");
     let follower = cluster.other_than(&[leader]);
     let other = cluster.other_than(&[leader, follower]);
@@ -137,7 +137,7 @@ fn a_follower_rejects_batches_that_are_zeroed_on_their_way_and_gets_them_again()
 fn the_batches_that_a_deposed_leader_discards_reach_no_follower() {
     let Some(network) = Network::build(3) else { return };
     let cluster = Cluster::start_on(&network, 3, &[FAILOVER]);
-    cluster.register("t", &[]);
+    cluster.register("t", &["durability=page-cache"]);
     let leader = cluster.leader(1, "t");
     let follower = cluster.other_than(&[leader]);
     let mut producer = Producer::default();
@@ -174,7 +174,14 @@ fn a_follower_that_pauses_while_files_are_reused_gets_no_foreign_bytes() {
         return;
     }
     cluster.start_all_fresh();
-    cluster.register("t", &[&format!("segment_bytes={SEGMENT_BYTES}"), &format!("retention_bytes={SEGMENT_BYTES}")]);
+    cluster.register(
+        "t",
+        &[
+            &format!("segment_bytes={SEGMENT_BYTES}"),
+            &format!("retention_bytes={SEGMENT_BYTES}"),
+            "durability=page-cache",
+        ],
+    );
     let reused = |node| {
         let (_, metrics) = cluster.node(node).admin_get("/metrics").unwrap_or_default();
         metrics.lines().find_map(|line| line.strip_prefix("walrus_reused_files_total ")?.parse().ok()).unwrap_or(0)

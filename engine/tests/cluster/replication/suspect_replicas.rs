@@ -26,7 +26,7 @@ fn lose_tail(cluster: &Cluster, node: u64) {
 
 fn cluster_with_records(ack_log: &mut AckLog) -> Cluster {
     let cluster = start(3, &[FAILOVER, "--flush-interval-ms", "3600000"]);
-    cluster.register("t", &[]);
+    cluster.register("t", &["durability=page-cache"]);
     let mut client = cluster.client(2);
     for index in 0..500 {
         let record = format!("a record of some length, number {index}");
@@ -90,7 +90,7 @@ fn recovery_stops_waiting_for_a_node_that_is_declared_dead() {
     let mut cluster = cluster_with_records(&mut ack_log);
     // One of these topics has its only replica on node 3.
     for topic in ["a", "b", "c"] {
-        cluster.register(topic, &["replicas=1"]);
+        cluster.register(topic, &["replicas=1", "durability=page-cache"]);
     }
     for node in 1..=3 {
         cluster.node_mut(node).kill();

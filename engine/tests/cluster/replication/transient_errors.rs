@@ -31,7 +31,8 @@ fn put(cluster: &Cluster, ack_log: &mut AckLog, through: u64, count: usize, byte
 fn recovery_waits_for_a_replica_that_is_temporarily_unreadable() {
     let mut ack_log = AckLog::default();
     let mut cluster = start(3, &[FAILOVER]);
-    cluster.register("t", &[]);
+    // With synced batches of the file in its journal, the node would refuse to start instead.
+    cluster.register("t", &["durability=page-cache"]);
     let leader = cluster.leader(1, "t");
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     let (complete, lagging) = (others[0], others[1]);

@@ -1,4 +1,4 @@
-//! Starts and stops the store's threads: the writers, the committer's driver, the clean markers and the background fsync.
+//! Starts and stops the store's threads: those that write, the clean markers and the background fsync.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Copies the small portions of page-cache segments to the [journal](crate::write::journal), where they share one fsync.
+//! Copies small portions of page-cache segments to the [journal](crate::write::journal), where they share one fsync.
 //!
 //! A copy stands in for an fsync in the bound on loss and for a clean marker. It never advances the flushed mark, so
 //! footers, `open-segments` and [`crate::Store::sync`] still wait for the segment's own fsync. A portion that cannot be
@@ -58,7 +58,7 @@ impl Copies {
         }
         let mut position = start;
         for batch in batches {
-            self.draft.push(uid, position, [batch]);
+            self.draft.push(&segment.spec, position, [batch]);
             if !injected_bugs::is_on(Bug::CopiesSharePosition) {
                 position += batch.len() as u64;
             }

@@ -73,6 +73,8 @@ pub struct PartHeader {
     pub position: u64,
     /// Size of what follows, in bytes.
     pub length: u32,
+    /// The segment has page-cache durability. Releases up to 0.7.0 ignore this.
+    pub is_copy: bool,
 }
 
 impl PartHeader {
@@ -86,6 +88,7 @@ impl PartHeader {
         put_u64(&mut out, 8, self.uid.number);
         put_u64(&mut out, 16, self.position);
         put_u32(&mut out, 24, self.length);
+        put_u32(&mut out, 28, self.is_copy.into());
         out
     }
 
@@ -98,6 +101,7 @@ impl PartHeader {
             uid: SegmentUid { partition_id: PartitionId(u64_at(bytes, 0)), number: u64_at(bytes, 8) },
             position: u64_at(bytes, 16),
             length: u32_at(bytes, 24),
+            is_copy: u32_at(bytes, 28) == 1,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Invariant 11 for the copies of page-cache segments. The store's threads are stopped, and each test runs the schedule itself.
+//! Invariant 11 for page-cache segments. The store's threads are stopped, and each test runs the schedule itself.
 //!
 //! A power failure cuts every segment file at its flushed mark, so a file that was never fsynced loses its header too.
 
@@ -274,6 +274,18 @@ fn after_a_process_crash_a_copied_segment_is_suspect_only_if_its_replay_fails() 
         assert_eq!(store.running.shared.is_suspect(cached(1).uid), fails);
         expect(&store.recover(cached(1)).unwrap().0, 0..2);
     }
+}
+
+#[test]
+fn after_a_process_crash_a_copied_file_that_cannot_be_opened_does_not_stop_the_start() {
+    let mut fixture = Fixture::new(2);
+    fixture.trickle();
+    let closed = fixture.store.running.shared.files.path(cached(1).uid);
+    crash(fixture.store);
+    std::fs::remove_file(&closed).and_then(|()| std::fs::create_dir(&closed)).unwrap();
+    let (store, _) = store_on(fixture.dir.path());
+    assert!(!store.running.shared.is_suspect(cached(1).uid));
+    expect(&store.recover(cached(2)).unwrap().0, 0..1);
 }
 
 #[test]

@@ -48,7 +48,7 @@ fn binary_structures() {
         batch(RecordFormat::Kafka),
         Footer { uid, epoch, count: 5, data_end: 6, entries: 1, summary_bytes: 0, summary_crc: 0 }.encode(&[(7, 8)]),
         round.seal([b"body".as_slice()].into_iter()).to_vec(),
-        PartHeader { uid, position: 5, length: 6 }.encode().to_vec(),
+        PartHeader { uid, position: 5, length: 6, is_copy: false }.encode().to_vec(),
         FenceEntry { suspect: true, ..fence }.encode().to_vec(),
         FenceEntry { forgotten: true, clean_length: Some(6), ..fence }.encode().to_vec(),
         ReuseMark { written_end: 5 }.encode().to_vec(),

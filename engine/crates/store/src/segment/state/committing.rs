@@ -90,7 +90,7 @@ impl State {
     pub(crate) fn close_for_followers(&mut self, spec: &SegmentSpec, stored_anywhere: u64) -> Vec<Arc<Batch>> {
         let mut closed = Vec::new();
         while self.has_batch_for_followers(stored_anywhere)
-            && let Some(batch) = self.close_next(spec, false)
+            && let Some(batch) = self.close_next(spec, |batch| batch.total_bytes() as u64 > small_bytes_max(batch))
         {
             closed.push(batch);
         }
@@ -120,13 +120,13 @@ impl State {
         let count = fitting.count().max(1);
 
         let unclosed = count.saturating_sub(self.writing.closed.len());
-        let closed = (0..unclosed).map_while(|_| self.close_next(spec, need == Need::Device)).collect();
+        let closed = (0..unclosed).map_while(|_| self.close_next(spec, |_| need == Need::Device)).collect();
         (self.writing.closed.iter().take(count).cloned().collect(), closed)
     }
 
-    /// Closes the first pending batch, unless the file has no space for it. A batch that is large, or belongs to a
-    /// large write, is padded to the end of a page, so that the next ones can bypass the page cache.
-    fn close_next(&mut self, spec: &SegmentSpec, is_in_large_write: bool) -> Option<Arc<Batch>> {
+    /// Closes the first pending batch, unless the file has no space for it. If its write `is_large`, pads it to the
+    /// end of a page, so that the next ones can bypass the page cache.
+    fn close_next(&mut self, spec: &SegmentSpec, is_large: impl Fn(&Batch) -> bool) -> Option<Arc<Batch>> {
         let reserved_end = self.reserved_end();
         let start = self.write_position() + self.writing.closed_bytes;
         let mut batch = self.writing.pending.pop_front_if(|it| start + it.total_bytes() as u64 <= reserved_end)?;
@@ -134,8 +134,7 @@ impl State {
         if !batch.is_raw() {
             let end = start + batch.total_bytes() as u64;
             let gap = end.next_multiple_of(PAGE_BYTES) - end;
-            let is_large = is_in_large_write || end - start > small_bytes_max(&batch);
-            if is_large && end + gap <= reserved_end && batch.reserve(gap as usize) {
+            if is_large(&batch) && end + gap <= reserved_end && batch.reserve(gap as usize) {
                 batch.pad(gap as usize);
                 self.writing.pending_bytes += gap;
             }

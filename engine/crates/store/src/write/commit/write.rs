@@ -115,17 +115,17 @@ impl Write {
 
     /// Adds what recovery needs in order to find the batches.
     pub(super) fn add_to(&self, draft: &mut Draft) {
-        let uid = self.segment.spec.uid;
+        let spec = &self.segment.spec;
         if self.position == DATA_START {
             draft.push_file_header(&self.segment);
         }
         if !self.is_in_file {
-            draft.push(uid, self.position, self.batches.iter().flat_map(|batch| batch.pieces()));
+            draft.push(spec, self.position, self.batches.iter().flat_map(|batch| batch.pieces()));
         }
         if self.is_overwrite && !injected_bugs::is_on(Bug::RangeNotRecorded) {
             #[cfg(feature = "sim")]
             uses::add(Mechanism::DurableRange, 1);
-            draft.push(uid, MARK_POSITION, [&DurableRange { start: self.position, end: self.end() }.encode()[..]]);
+            draft.push(spec, MARK_POSITION, [&DurableRange { start: self.position, end: self.end() }.encode()[..]]);
         }
     }
 

@@ -11,12 +11,12 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 use walrus_common::platform::disk::{Disk, PAGE_BYTES};
-use walrus_common::types::{Durability, SegmentUid};
+use walrus_common::types::SegmentUid;
 
 use super::Journal;
 use crate::disk::segment_files::Files;
 use crate::flush::background;
-use crate::format::{Crc, DATA_START, DurableRange, FileHeader, FlushedMark, MARK_POSITION, PartHeader, RoundHeader};
+use crate::format::{Crc, DATA_START, DurableRange, FlushedMark, MARK_POSITION, PartHeader, RoundHeader};
 use crate::recovery::data_dir::Identity;
 use crate::recovery::marks::Marks;
 use crate::recovery::salvage;
@@ -51,6 +51,8 @@ impl Part {
 pub(crate) struct Entries {
     pub(crate) parts: Vec<Part>,
     pub(crate) ranges: Vec<DurableRange>,
+    /// The parts are copies of a page-cache segment.
+    are_copies: bool,
 }
 
 /// Returns the flushed mark of a reused file after its parts are replayed. It passes only adjoining ranges, because old
@@ -87,7 +89,7 @@ impl Scan {
 
     pub(crate) fn finish(mut self) -> BTreeMap<SegmentUid, Entries> {
         self.examine(self.pending.len());
-        for Entries { parts, ranges } in self.segments.values_mut() {
+        for Entries { parts, ranges, .. } in self.segments.values_mut() {
             parts.sort_by_key(|part| part.position);
             ranges.sort_by_key(|range| range.start);
         }
@@ -108,12 +110,14 @@ impl Scan {
             let end = at + RoundHeader::BYTES + header.length as usize;
             at += RoundHeader::BYTES;
             for _ in 0..header.parts {
-                let Ok(PartHeader { uid, position, length }) = PartHeader::decode(&self.pending[at..end]) else {
+                let Ok(PartHeader { uid, position, length, is_copy }) = PartHeader::decode(&self.pending[at..end])
+                else {
                     break;
                 };
                 at += PartHeader::BYTES;
                 let Some(body) = self.pending[at..end].get(..length as usize) else { break };
                 let entries = self.segments.entry(uid).or_default();
+                entries.are_copies = is_copy;
                 if position == MARK_POSITION {
                     entries.ranges.extend(DurableRange::decode(body));
                 } else {
@@ -239,17 +243,21 @@ pub(crate) fn replay(
 ) -> Result<Replayed, StoreError> {
     let mut index = Index::default();
     let is_torn = !index.add_file(&dir.join("journal"), identity.journal_id(), disk)?;
+    let files_of_both = index.0.len();
     for name in FORMER_FILE_NAMES {
         // A lost copy needs no record here. After a power failure, a page-cache replica without a clean marker is
         // suspect anyway, and one that is shorter than its marker becomes suspect when it is opened.
         index.add_file(&dir.join(name), identity.journal_id(), disk)?;
     }
+    let former = index.0[files_of_both..].iter_mut().flat_map(|(_, segments)| segments.values_mut());
+    former.for_each(|entries| entries.are_copies = true);
 
     let results = Mutex::new(BTreeMap::new());
     background::each(&index.segments(), |uid| {
         let has_header = index.entries(*uid).any(|(_, it)| it.parts.first().is_some_and(|part| part.position == 0));
         let may_be_lost = identity.machine_crashed() && has_header && is_open(*uid);
-        let result = replay_segment(*uid, &index, files, disk, may_be_lost, identity.machine_crashed());
+        let is_spare_copy = !identity.machine_crashed() && index.entries(*uid).all(|(_, it)| it.are_copies);
+        let result = replay_segment(*uid, &index, files, disk, may_be_lost, is_spare_copy);
         results.lock().insert(*uid, result);
     });
 
@@ -273,19 +281,22 @@ enum Outcome {
     Suspect,
 }
 
+/// `is_spare_copy` means that the segment has page-cache durability, and that the page cache has survived.
 fn replay_segment(
     uid: SegmentUid,
     index: &Index,
     files: &Files,
     disk: &dyn Disk,
     may_be_lost: bool,
-    machine_crashed: bool,
+    is_spare_copy: bool,
 ) -> io::Result<Outcome> {
     let file = match files.get(uid) {
         // On ext4 without a journal, the fsync of a directory does not make its new files durable.
         Err(error) if error.kind() == io::ErrorKind::NotFound && may_be_lost => files.create(uid)?,
         // The segment was deleted.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Outcome::NotNeeded),
+        // Its recovery will fsync it, as for a file without copies.
+        Err(_) if is_spare_copy => return Ok(Outcome::NotNeeded),
         opened => opened?,
     };
     let attempt = |file: &File| {
@@ -295,11 +306,10 @@ fn replay_segment(
         }
         let Err(error) = index.restore(uid, file, disk) else { return Ok(Outcome::Fsynced) };
 
-        // The page cache may hold later records too, and the kernel reports their loss to only one fsync. A retry, now or
-        // at the next start, would appear to succeed.
+        // The page cache may hold later records too, and the kernel reports their loss to only one fsync. A retry, now
+        // or at the next start, would appear to succeed.
         let concerns_journal = error.get_ref().is_some_and(|cause| cause.downcast_ref::<UnreadableJournal>().is_some());
-        let header = disk.read_new(file, 0, FileHeader::BYTES).ok().and_then(|bytes| FileHeader::decode(&bytes).ok());
-        if machine_crashed || concerns_journal || header.is_none_or(|it| it.durability == Durability::Synced) {
+        if !is_spare_copy || concerns_journal {
             return Err(error);
         }
         tracing::error!(segment = %uid, %error, "failed to replay the journal into a segment");
@@ -329,7 +339,8 @@ mod tests {
 
     /// Returns a round with one part of `length`, whose bytes and place in the data are its sequence number.
     fn round(journal_id: u64, sequence: u64, length: usize) -> Vec<u8> {
-        let part = PartHeader { uid: UID, position: DATA_START + sequence, length: length as u32 }.encode();
+        let part =
+            PartHeader { uid: UID, position: DATA_START + sequence, length: length as u32, is_copy: false }.encode();
         let body = [&part[..], &vec![sequence as u8; length]].concat();
         let header = RoundHeader { crc: 0, sequence, length: body.len() as u32, parts: 1, journal_id };
         let mut bytes = [&header.seal(std::iter::once(&body[..]))[..], &body].concat();

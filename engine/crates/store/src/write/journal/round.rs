@@ -4,8 +4,9 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 
 use walrus_common::platform::disk::{Disk, PAGE_BYTES};
-use walrus_common::types::SegmentUid;
+use walrus_common::types::Durability;
 
+use crate::SegmentSpec;
 use crate::format::{FileHeader, PartHeader, RoundHeader};
 use crate::segment::Inner;
 
@@ -61,7 +62,7 @@ impl Draft {
     }
 
     /// Adds the bytes that belong at `position` of a segment's file.
-    pub(crate) fn push<'a>(&mut self, uid: SegmentUid, position: u64, pieces: impl IntoIterator<Item = &'a [u8]>) {
+    pub(crate) fn push<'a>(&mut self, spec: &SegmentSpec, position: u64, pieces: impl IntoIterator<Item = &'a [u8]>) {
         let header_start = self.buffer.len();
         let body_start = header_start + PartHeader::BYTES;
         self.buffer.resize(body_start, 0);
@@ -69,13 +70,14 @@ impl Draft {
         assert!(self.fits(0), "a round must fit into any zone");
 
         let length = (self.buffer.len() - body_start) as u32;
-        self.buffer[header_start..body_start].copy_from_slice(&PartHeader { uid, position, length }.encode());
+        let header = PartHeader { uid: spec.uid, position, length, is_copy: spec.durability == Durability::PageCache };
+        self.buffer[header_start..body_start].copy_from_slice(&header.encode());
         self.parts += 1;
     }
 
     /// Adds the header of a file that has not been fsynced yet.
     pub(crate) fn push_file_header(&mut self, segment: &Inner) {
-        self.push(segment.spec.uid, 0, [&FileHeader::new(segment.spec, segment.shared.disk_id).encode()[..]]);
+        self.push(&segment.spec, 0, [&FileHeader::new(segment.spec, segment.shared.disk_id).encode()[..]]);
     }
 
     pub(super) fn padded_bytes(&self) -> u64 {
