@@ -218,7 +218,9 @@ impl Run {
         self.run_until(RECOVERY_TIMEOUT, "every request is answered", false, |run| run.shared.working.get() == 0)?;
         self.finish_decommission()?;
         self.shared.read_all.set(true);
-        self.wait_for(RECOVERY_TIMEOUT, "the clients have finished", |run| run.shared.awaited.get().map(Into::into))?;
+        // A partition may be offline until a node that lost its disk has rejoined.
+        let longest = self.rejoin_timeout();
+        self.wait_for(longest, "the clients have finished", |run| run.shared.awaited.get().map(Into::into))?;
         self.wait_for_nodes("compaction and retention have finished", Probe::pending_cleanup)?;
         self.wait_for_nodes("every partition is fully replicated", Probe::pending_repair)?;
         self.wait_for_nodes("every node has its files", Probe::missing_file)?;

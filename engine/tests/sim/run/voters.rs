@@ -15,12 +15,15 @@ impl Run {
         self.hosts.iter().filter(|host| host.has_started()).all(|host| host.probe().is_some_and(is_complete))
     }
 
-    /// Waits until every node is a member again. One that lost its disk can rejoin only after its lease has expired on
-    /// the Raft leader's clock. Slow disks extend that lease to as much as 64 s, and that clock may be the slowest.
+    /// A node that lost its disk can rejoin only after its lease has expired on the Raft leader's clock. Slow disks
+    /// extend that lease to as much as 64 s, and that clock may be the slowest.
+    pub(super) fn rejoin_timeout(&self) -> std::time::Duration {
+        RECOVERY_TIMEOUT.div_f64(self.plan.rates.iter().copied().fold(1.0, f64::min))
+    }
+
+    /// Waits until every node is a member again.
     pub(super) fn wait_until_one_cluster(&mut self) -> Result<(), Vec<String>> {
-        let slowest_rate = self.plan.rates.iter().copied().fold(1.0, f64::min);
-        let longest = RECOVERY_TIMEOUT.div_f64(slowest_rate);
-        self.run_until(longest, "the nodes are one cluster again", false, Run::are_one_cluster)
+        self.run_until(self.rejoin_timeout(), "the nodes are one cluster again", false, Run::are_one_cluster)
     }
 
     pub(super) fn check_voters(&self) -> Result<(), Vec<String>> {
