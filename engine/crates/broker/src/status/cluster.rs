@@ -140,7 +140,7 @@ fn page_cache_topics(state: &State) -> Affected {
     let mut topics = Affected::default();
     for (name, topic) in &state.topics {
         if topic.config.effective_durability() == Durability::PageCache {
-            topics.add(|| name.to_string());
+            topics.add(|| name.clone());
         }
     }
     topics

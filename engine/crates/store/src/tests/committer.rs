@@ -7,7 +7,7 @@ use crate::inspect::StoppedStore;
 use crate::write::commit::Job;
 use crate::write::journal::{STAGE_TIME, ZONE_BYTES, ZONES_MAX};
 
-pub(super) const LARGE: [u8; 900_000] = [7; _];
+pub(super) static LARGE: [u8; 900_000] = [7; _];
 
 fn synced(partition: u64) -> SegmentSpec {
     spec(partition, Durability::Synced)
@@ -102,7 +102,7 @@ fn a_large_write_takes_several_batches_past_the_page_cache_unless_a_reader_needs
     assert_eq!([write(3), write(6)].map(|(_, direct_bytes)| direct_bytes > 0), [false, can_bypass_cache(&store)]);
     assert_eq!(write(6).0, 1);
     segment.commit(15);
-    assert_eq!(read_all(&segment, 0).unwrap(), [LARGE; 15]);
+    assert_eq!(read_all(&segment, 0).unwrap(), [&LARGE[..]; 15]);
     eventually("the reader counts", || segment.read(0, 1, 1).is_ok() && write(1).1 == 0);
 }
 

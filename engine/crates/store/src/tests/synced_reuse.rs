@@ -13,7 +13,8 @@ fn synced() -> SegmentSpec {
 
 /// Appends one batch. With one record it is small, and ends where an old one begins.
 fn add(segment: &Segment, records: usize) {
-    segment.try_append(&vec![&[b'n'; RECORD_BYTES][..]; records], SplitPolicy::AllOrNone).unwrap();
+    let record = vec![b'n'; RECORD_BYTES];
+    segment.try_append(&vec![&record[..]; records], SplitPolicy::AllOrNone).unwrap();
 }
 
 /// Returns a store without threads, and a segment in a reused file that has stored these batches.

@@ -45,6 +45,7 @@ pub struct HotSegment {
 }
 
 /// A hot segment, and the replicas that are planned for its successor.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 struct Candidate<'a> {
     partition: &'a PartitionInfo,
     recent_bytes: u64,
