@@ -33,7 +33,7 @@ impl LedSegment {
     /// Returns how long uncommitted records have waited without the high watermark advancing, or `None` if there are
     /// none. The time counts from the first call that saw the current high watermark.
     ///
-    /// Records that are appended but not yet submitted count as waiting too. A stalled local write blocks further
+    /// Records that are appended but not yet submitted count as waiting too. A stalled local disk can block further
     /// submissions, so the stall would otherwise go unnoticed.
     pub(crate) fn waiting(&self, segment: &Segment) -> Option<Duration> {
         let assigned = segment.next_index();

@@ -213,28 +213,45 @@ async fn work_on_other_segments_counts_for_a_limited_time_once_the_records_are_s
     assert_eq!([stalled_s_after(29).await, stalled_s_after(1).await], [0, 130]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn records_behind_a_local_write_depend_on_the_local_disk() {
-    let Fixture { disk, segment, leading, .. } = &led(Durability::Synced, 2, 3);
-    append(segment, leading);
-    let hanging = disk.hang();
-    segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
-    while leading.progress.lock().submitted < 2 {
-        std::thread::yield_now();
-    }
-    for node in [2, 3].map(NodeId) {
-        leading.on_position(node, 2, 0);
-        leading.on_acknowledged(segment, node, 2);
-    }
-    segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
-
+/// Lets 3 s pass, in which the followers make progress. Returns the stall in seconds if the local disk has made none,
+/// and if it has.
+async fn stalls_after_three_seconds(segment: &Segment, leading: &LedSegment) -> [u64; 2] {
     let began = Instant::now();
     leading.waiting(segment);
     advance(Duration::from_secs(3)).await;
     leading.queues.iter().for_each(|queue| queue.record_progress(Instant::now()));
-    let stalled_s = |disk_at| leading.stalled(segment, disk_at, &BTreeSet::new()).unwrap().as_secs();
-    assert_eq!([stalled_s(began), stalled_s(Instant::now())], [3, 0]);
-    drop(hanging);
+    [began, Instant::now()].map(|disk_at| leading.stalled(segment, disk_at, &BTreeSet::new()).unwrap().as_secs())
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_wait_for_their_file_depend_on_the_local_disk() {
+    let Fixture { disk, segment, leading, .. } = &led(Durability::Synced, 2, 3);
+    let _hanging = disk.hang();
+    for node in [2, 3].map(NodeId) {
+        leading.on_position(node, 0, 0);
+    }
+    segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
+    assert_eq!(stalls_after_three_seconds(segment, leading).await, [3, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_behind_a_local_write_do_not_depend_on_the_local_disk() {
+    let Fixture { disk, segment, leading, .. } = &led(Durability::Synced, 2, 3);
+    append(segment, leading);
+    let _hanging = disk.hang();
+    let submit = |end| {
+        segment.try_append(&[b"x"], SplitPolicy::AllOrNone).unwrap();
+        while leading.progress.lock().submitted < end {
+            std::thread::yield_now();
+        }
+    };
+    submit(2);
+    for node in [2, 3].map(NodeId) {
+        leading.on_position(node, 2, 0);
+        leading.on_acknowledged(segment, node, 2);
+    }
+    submit(3);
+    assert_eq!(stalls_after_three_seconds(segment, leading).await, [0, 0]);
 }
 
 /// The queues have no connection, so every batch overflows them.
