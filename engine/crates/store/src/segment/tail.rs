@@ -69,7 +69,8 @@ impl Tail {
     /// Copies the batches that were written at `position`, if their partition has a consumer.
     pub(crate) fn add(&self, uid: SegmentUid, mut position: u64, batches: &[Arc<Batch>]) {
         let bytes: usize = batches.iter().map(|batch| batch.total_bytes()).sum();
-        if !self.reads.is_within(uid, KEEP_TIME) || bytes > self.bytes_max {
+        // Compaction reads the partition too, but no one waits for the batches of its output.
+        if uid.rewrite() > 0 || !self.reads.is_within(uid, KEEP_TIME) || bytes > self.bytes_max {
             return;
         }
         self.kept.lock().drop_while(|kept, _| kept.bytes + bytes > self.bytes_max);
