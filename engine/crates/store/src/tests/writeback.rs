@@ -295,9 +295,13 @@ fn stalled_writeback_is_a_stalled_disk_only_once_writers_wait_for_it() {
 
 #[test]
 fn a_synced_segment_is_written_back_in_steps_before_its_fsync() {
-    for is_scheduled in [false, true] {
+    for (is_scheduled, is_behind) in [(false, false), (true, false), (false, true)] {
         let mut fixture = Fixture::new(1 << 30);
         let segment = fixture.store.create(spec(1, Durability::Synced));
+        while is_behind && !fixture.store.running.shared.journal.is_behind() {
+            segment.append_blocking(&[b"x"], SplitPolicy::AllOrNone).unwrap();
+            committer::settle(&fixture.store);
+        }
         for _ in 0..5 * PER_MIB {
             segment.append_blocking(&[&RECORD], SplitPolicy::AllOrNone).unwrap();
             committer::settle(&fixture.store);
@@ -308,6 +312,6 @@ fn a_synced_segment_is_written_back_in_steps_before_its_fsync() {
             flush::background::flush(segment.inner()).unwrap();
         }
         let seen = fixture.device.seen.lock();
-        assert_eq!((seen.written_back_end / MIB, seen.in_flight_bytes_max), (5, MIB / 4));
+        assert_eq!((seen.written_back_end / MIB, seen.in_flight_bytes_max), (5, MIB / if is_behind { 4 } else { 16 }));
     }
 }

@@ -38,9 +38,11 @@ use crate::segment::Inner;
 use crate::segment::state::Need;
 
 /// The device has at most this many large writes, and no further one begins while they have this size. A round waits
-/// for all of them.
+/// for all of them, and so does each fsync of a rollover.
 pub(crate) const WRITES_MAX: usize = 32;
-const WRITING_BYTES_MAX: u64 = if cfg!(feature = "sim") { 16 << 10 } else { 8 << 20 };
+const WRITING_BYTES_MAX: u64 = if cfg!(feature = "sim") { 16 << 10 } else { 4 << 20 };
+/// The size of one write limits a partition's speed on a disk whose fsyncs are slow.
+const WRITE_BYTES_MAX: u64 = if cfg!(feature = "sim") { 16 << 10 } else { 8 << 20 };
 /// On a slow disk, this many rounds are in flight, so that a batch does not wait for the running fsync before its own.
 pub(crate) const ROUNDS_MAX: usize = 4;
 /// Rounds overlap only while one takes this long. On a faster disk, more rounds cost more than the overlap saves.
@@ -194,7 +196,7 @@ impl Machine {
             Need::Space => self.without_space.push_back((segment, since)),
             Need::Round => self.small.push_back((segment, since)),
             Need::Device => self.large.push_back((segment, since)),
-            Need::PageCache => match self.take(segment, need, WRITING_BYTES_MAX) {
+            Need::PageCache => match self.take(segment, need, WRITE_BYTES_MAX) {
                 Some(write) if write.is_deferred() => self.begin(Work::Deferred(write), since),
                 Some(write) => self.begin_write(write, false),
                 None => {}
@@ -235,7 +237,7 @@ impl Machine {
             if let Some(write) = self.refused.pop_front() {
                 self.begin_write(write, false);
             } else if let Some((segment, _)) = self.large.pop_front() {
-                if let Some(write) = self.take(segment, Need::Device, WRITING_BYTES_MAX) {
+                if let Some(write) = self.take(segment, Need::Device, WRITE_BYTES_MAX) {
                     self.begin_write(write, true);
                 }
             } else {

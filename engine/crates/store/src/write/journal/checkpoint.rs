@@ -71,6 +71,12 @@ impl Journal {
         due == 0 && !has_erased
     }
 
+    /// Returns true if the current generation is full, but must wait for the checkpoint of the one before it.
+    pub(crate) fn is_behind(&self) -> bool {
+        let state = self.state.lock();
+        state.retired.is_some() && state.current.zones.len() >= state.current.zones_wanted(self.zones_max)
+    }
+
     /// Passes the segments of all generations to `fsync`, and then empties the file. No round may be in flight.
     pub(crate) fn release_all(&self, shared: &Shared, fsync: impl Fn(&[Arc<Inner>])) {
         let now = Instant::now();
