@@ -89,7 +89,7 @@ FAULTS = [
     Suite("file-systems", "Run the crash tests on ext4, XFS and Btrfs", ("ONLY=xfs", "CUTS=6", "SEED=<number>"),
           broker=None, root=True, programs="cargo unshare",
           shell="CUTS=${CUTS:-6} tests/file-systems.sh ${ONLY:-ext4 xfs btrfs}"),
-    Suite("upgrade", "Upgrade a loaded cluster from the previous release, downgrade it, and upgrade it again",
+    Suite("upgrade", "Upgrade a loaded cluster from the previous release, downgrade it, and do both after power cuts",
           broker=None, programs="cargo git", shell="tests/upgrade.sh"),
     Suite("tiering", "Run only the Rust tests of tiered storage, against a real S3 server",
           broker=None, programs="cargo", seaweedfs=True,

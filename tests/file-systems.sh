@@ -37,9 +37,7 @@ for kind; do
   check "one broker" -p walrus-engine --test broker -- --include-ignored storage::
   check "power cuts" -p walrus-engine --test cluster -- --include-ignored --test-threads=1 \
     power_cuts::a_synced_record_survives power_cuts::random_power_cuts_violate power_cuts::random_power_cuts_of_trickling
-  # Btrfs never overwrites a block, so its files are not reused.
-  [ "$kind" = btrfs ] ||
-    check "reused files" -p walrus-engine --test cluster -- --ignored power_cuts::random_power_cuts_of_reused_files
+  check "large records and reused files" -p walrus-engine --test cluster -- --ignored power_cuts::random_power_cuts_of_reused_files
   # ext4 has no reflinks, so an overwrite never needs space there.
   [ "$kind" = ext4 ] ||
     check "a full disk after reflinks" -p walrus-engine --test cluster -- --ignored "metadata_log_has_no_space_on_$kind"

@@ -5,7 +5,7 @@ set -eu
 
 # Upgrades from the binary $1, or from the working tree's own binary if that is empty.
 upgrade_from() {
-  WALRUS_PREVIOUS_RELEASE=$1 env $ENGINE_TESTS --test cluster -- --ignored --nocapture rolling_upgrade
+  WALRUS_PREVIOUS_RELEASE=$1 env $ENGINE_TESTS --test cluster -- --ignored --nocapture rolling_upgrade power_cuts::an_upgrade
 }
 
 if [ -z "${PREVIOUS_RELEASE:-}" ]; then

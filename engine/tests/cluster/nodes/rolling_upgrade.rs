@@ -1,7 +1,4 @@
 //! A cluster under load moves to a new release, back, and forward again. Then its feature level is raised.
-//!
-//! `make check SUITE=upgrade` names the previous release's binary in `WALRUS_PREVIOUS_RELEASE`. If that is empty or not
-//! set, the current binary plays both parts.
 
 use std::path::PathBuf;
 
@@ -14,8 +11,8 @@ use walrus_testkit::process::{binary, segment_files};
 
 use crate::support::kafka_client::KafkaClient;
 use crate::support::load::Load;
+use crate::support::long_run::previous_release;
 
-const PREVIOUS_RELEASE: &str = "WALRUS_PREVIOUS_RELEASE";
 /// Number of acknowledged records that counts as progress. It spans at least one rollover.
 const PROGRESS_RECORDS: u64 = 600;
 
@@ -90,13 +87,15 @@ fn level(cluster: &Cluster, id: u64) -> Level {
 #[test]
 #[ignore = "long"]
 fn a_rolling_upgrade_and_downgrade_lose_nothing() {
-    let previous =
-        std::env::var_os(PREVIOUS_RELEASE).filter(|path| !path.is_empty()).map_or_else(binary, PathBuf::from);
-    let previous = Release { binary: previous, flags: Vec::new() };
+    ["durability=synced", "durability=page-cache"].into_iter().for_each(roll_forward_and_back);
+}
+
+fn roll_forward_and_back(durability: &str) {
+    let previous = Release { binary: previous_release(), flags: Vec::new() };
     let mut cluster = Cluster::prepare_here(3, &[]);
     (1..=3).for_each(|id| previous.install(&mut cluster, id));
     cluster.start_all_fresh();
-    cluster.register("t", &["segment_entries=500"]);
+    cluster.register("t", &["segment_entries=500", durability]);
     // If this release adds no level, it claims one.
     let old_level = level(&cluster, 1);
     let levels = Levels { max: Levels::SUPPORTED.max.max(Level(old_level.0 + 1)), ..Levels::SUPPORTED };

@@ -14,8 +14,9 @@ mod trickle;
 use plan::{Cut, Moment, Plan, Target};
 use walrus_common::types::Durability;
 use walrus_faults::DiskCache;
+use walrus_testkit::process::binary;
 
-use crate::support::long_run::from_env;
+use crate::support::long_run::{from_env, previous_release};
 
 /// Returns a plan with two cuts of a single node whose small synced batches share the journal.
 fn two_cuts() -> Plan {
@@ -62,6 +63,21 @@ fn a_build_that_omits_one_fsync_loses_records() {
     let Some(report) = run::run(&two_cuts()) else { return };
     println!("of {} acknowledged records {} are lost: {:?}", report.acked, report.lost, report.violations.first());
     assert!(report.lost > 0);
+}
+
+/// Each release starts from the files and the journals that the other one was writing.
+#[test]
+#[ignore = "long: twelve power cuts; needs root"]
+fn an_upgrade_or_a_downgrade_can_follow_a_power_cut() {
+    for (nodes, durability) in [(1, Durability::Synced), (3, Durability::Synced), (1, Durability::PageCache)] {
+        let cuts = two_cuts().cuts;
+        let cuts = vec![cuts[0], cuts[1], cuts[1], cuts[0]];
+        let plan = Plan { nodes, durability, flush_interval_ms: 100, cuts, ..two_cuts() };
+        let Some(report) = run::run_with(&plan, &[previous_release(), binary()]) else { return };
+        println!("{durability}, nodes {nodes}, acknowledged records {}, lost {}", report.acked, report.lost);
+        assert_eq!((report.false_reports, report.violations), (Vec::new(), Vec::new()), "{plan}");
+        assert!(report.lost == 0 || durability == Durability::PageCache, "{plan}");
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Power cuts while a segment overwrites an expired file.
 //!
 //! A topic takes mostly large records and keeps few of them. The store's own tests add old bytes that imitate the new
-//! segment's batches.
+//! segment's batches. On Btrfs, the same records must go to new files through the page cache.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,12 +16,15 @@ use walrus_testkit::timing::{BALANCER, FAILOVER};
 
 use super::run::{DISK, Report, SURELY_FLUSHED};
 use crate::support::load::{CONNECT_TIMEOUT, PACE};
+use crate::support::long_run::from_env;
 use crate::support::rng::Rng;
 
 /// No multiple of a block, so that most writes end within one.
 const RECORD_BYTES: usize = 250_000;
 /// Only segments of at least 16 MiB get spare files.
 const SEGMENT_BYTES: u64 = 17 << 20;
+const REUSED_FILES: &str = "walrus_reused_files_total ";
+const DIRECT_BYTES: &str = "walrus_direct_write_bytes_total ";
 
 /// A topic and what was acknowledged to its one producer.
 struct Topic {
@@ -47,6 +50,7 @@ pub fn run(nodes: u64, cuts: u64, seed: u64, durability: Durability) -> Option<R
     let address = cluster.node(1).client_address();
     let mut rng = Rng(seed);
     let mut report = Report { cuts, ..Report::default() };
+    let overwrites = from_env::<String>("WALRUS_TEST_FILE_SYSTEM").is_none_or(|name| name != "btrfs");
     for cut in 0..cuts {
         let cache = if rng.below(3) == 0 { DiskCache::Lost } else { DiskCache::HalfWritten(rng.next()) };
         // These cuts show that an fsync makes the records of a reused file durable.
@@ -54,7 +58,7 @@ pub fn run(nodes: u64, cuts: u64, seed: u64, durability: Durability) -> Option<R
         let stop = AtomicBool::new(false);
         let acked = AtomicU64::new(0);
         // A partition that has been read lately is written through the page cache.
-        let is_direct = durability == Durability::Synced && cut % 2 == 0;
+        let is_direct = overwrites && durability == Durability::Synced && cut % 2 == 0;
         if is_direct && cut > 0 {
             ids.iter().for_each(|id| cluster.node_mut(*id).kill());
             ids.iter().for_each(|id| cluster.start_node(*id));
@@ -63,8 +67,13 @@ pub fn run(nodes: u64, cuts: u64, seed: u64, durability: Durability) -> Option<R
             let has = |counter: &str| ids.iter().any(|id| count(&cluster, *id, counter) > 0);
             let _stop = SetOnDrop(&stop);
             scope.spawn(|| topic.produce(&address, &acked, &stop));
-            eventually("a file is reused", || has("walrus_reused_files_total "));
-            eventually("the page cache is bypassed", || !is_direct || has("walrus_direct_write_bytes_total "));
+            if overwrites {
+                eventually("a file is reused", || has(REUSED_FILES));
+                eventually("the page cache is bypassed", || !is_direct || has(DIRECT_BYTES));
+            } else {
+                eventually("a segment is full", || acked.load(Ordering::Relaxed) > SEGMENT_BYTES / RECORD_BYTES as u64);
+                assert!(!has(REUSED_FILES) && !has(DIRECT_BYTES));
+            }
             let target = acked.load(Ordering::Relaxed) + rng.below(SEGMENT_BYTES / RECORD_BYTES as u64);
             eventually("the segment grows", || acked.load(Ordering::Relaxed) >= target);
             if is_quiet {

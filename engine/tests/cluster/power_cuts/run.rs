@@ -1,18 +1,20 @@
 //! Executes a plan and verifies the result.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use walrus_common::types::Durability;
 use walrus_faults::DiskSize;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::history::History;
+use walrus_testkit::process::binary;
 use walrus_testkit::timing::{BALANCER, FAILOVER};
 
 use super::plan::{Cut, Moment, Plan, Target};
 use crate::support::load::Load;
 use crate::support::transactional_load::TransactionalLoad;
 
-/// Holds a node's two journals (72 MiB), the records of a run, and up to 1 MiB that each of a hundred topics
+/// Holds a node's journal, the records of a run, and up to 1 MiB that each of a hundred topics
 /// preallocates, twice during a rollover.
 pub const DISK: DiskSize = DiskSize::bytes(768 << 20);
 /// The topic that is written and read throughout the run.
@@ -54,6 +56,16 @@ impl Report {
 
 /// Executes `plan`. Returns `None` if the process lacks the required privileges.
 pub fn run(plan: &Plan) -> Option<Report> {
+    run_with(plan, &[binary()])
+}
+
+/// Like [`run`], but the nodes start with the first of `binaries`, and with the next one after each cut.
+pub fn run_with(plan: &Plan, binaries: &[PathBuf]) -> Option<Report> {
+    let mut binaries = binaries.iter().cycle();
+    let mut install_next = |cluster: &mut Cluster| {
+        let next = binaries.next().expect("there is a binary");
+        cluster.ids().into_iter().for_each(|id| cluster.node_mut(id).binary.clone_from(next));
+    };
     let flush_interval = plan.flush_interval_ms.to_string();
     let mut cluster = Cluster::prepare_here(
         plan.nodes,
@@ -64,6 +76,7 @@ pub fn run(plan: &Plan) -> Option<Report> {
             return None;
         }
     }
+    install_next(&mut cluster);
     cluster.start_all_fresh();
     let more_topics: Vec<String> = (0..plan.more_topics).map(|number| format!("topic-{number}")).collect();
     let settings = [format!("durability={}", plan.durability), format!("segment_entries={}", plan.segment_entries)];
@@ -88,6 +101,7 @@ pub fn run(plan: &Plan) -> Option<Report> {
     }
     for cut in &plan.cuts {
         wait_for(&mut cluster, cut.moment, &busy);
+        install_next(&mut cluster);
         apply_cut(&mut cluster, *cut, &busy);
     }
     cluster.wait_healthy();

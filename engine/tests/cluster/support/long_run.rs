@@ -28,3 +28,9 @@ pub fn print_summary(target: &str, durability: Option<Durability>, seeds: &str, 
     let minutes = took.as_secs_f64() / 60.0;
     println!("\n| {revision} | `make {target}{durability}` | {seeds} | {minutes:.1} min | {result} |");
 }
+
+/// Returns the binary that `make check SUITE=upgrade` has built. Without one, the current binary plays both releases.
+pub fn previous_release() -> std::path::PathBuf {
+    let named = std::env::var_os("WALRUS_PREVIOUS_RELEASE").filter(|path| !path.is_empty());
+    named.map_or_else(walrus_testkit::process::binary, Into::into)
+}
