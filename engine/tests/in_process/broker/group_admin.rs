@@ -34,12 +34,16 @@ fn seeking_to_the_end_fails_while_the_partition_has_no_leader() {
     let broker = Arc::clone(nodes[0].broker());
     nodes[0].runtime.block_on(async {
         topics::register(&broker, GROUPS.name, GROUPS.settings(&broker.context)).await.expect("is registered");
-        let internal = broker.groups.partition_of("g").expect("is there");
-        let set = BrokerRequest::SetPosition { topic: &internal.name, group: "g", partition_id, offset: Offset(2) };
+        // The node that is gone keeps its lease, so it may still coordinate some groups.
+        let is_served = |name: &str| broker.context.metadata.view(|state| state.named(name).last().leader != leader);
+        let mut groups =
+            ('a'..='z').map(String::from).map(|it| (broker.groups.partition_of(&it).expect("is there"), it));
+        let (internal, group) = &groups.find(|(internal, _)| is_served(&internal.name)).expect("the others have some");
+        let set = BrokerRequest::SetPosition { topic: &internal.name, group, partition_id, offset: Offset(2) };
         broker.handle(set, OPTIONS).await.expect("is stored");
-        let seek = BrokerRequest::Seek { topic: "t", group: "g", to: SeekTo::Last };
+        let seek = BrokerRequest::Seek { topic: "t", group, to: SeekTo::Last };
         broker.handle(seek, OPTIONS).await.expect_err("the partition has no leader");
-        let positions = broker.positions(Some("g"), OPTIONS).await.expect("are known");
+        let positions = broker.positions(Some(group), OPTIONS).await.expect("are known");
         assert_eq!(positions[0].offsets[&partition_id], 2);
     });
 }
