@@ -87,11 +87,8 @@ pub fn run_with(plan: &Plan, binaries: &[PathBuf]) -> Option<Report> {
     let idle = write_a_little(&cluster);
     let idle_since = Instant::now();
     let busy = Load::start(&cluster, BUSY);
-    let transactional = TransactionalLoad::start(&cluster, &TRANSACTIONAL, &TRANSACTIONAL[1..])
-        .with_share_group("workers")
-        .allowing_redeliveries(plan.durability == Durability::PageCache);
-    transactional.wait_committed(1);
-    transactional.wait_accepted(1);
+    // A coordinator whose log has lost records stops, so the control would never get to count its loss.
+    let transactional = (!cfg!(feature = "lying-flush")).then(|| start_transactions(&cluster, plan.durability));
     let others = (!more_topics.is_empty()).then(|| Load::put_to_each(cluster.addresses(), more_topics));
     let flushed_often = plan.durability == Durability::PageCache && plan.flush_interval_ms < SHORT_FSYNC_INTERVAL_MS;
     if flushed_often {
@@ -106,7 +103,7 @@ pub fn run_with(plan: &Plan, binaries: &[PathBuf]) -> Option<Report> {
     }
     cluster.wait_healthy();
     busy.wait_acked(PROGRESS_RECORDS);
-    transactional.wait_committed(1);
+    transactional.iter().for_each(|load| load.wait_committed(1));
 
     let mut report = Report { cuts: plan.cuts.len() as u64, ..Report::default() };
     let mut histories = vec![(BUSY.to_owned(), busy.finish()), (IDLE.to_owned(), idle)];
@@ -117,7 +114,7 @@ pub fn run_with(plan: &Plan, binaries: &[PathBuf]) -> Option<Report> {
             report.false_reports.extend(cluster.reported_loss(&topic));
         }
     }
-    report.violations.extend(transactional.finish(&cluster));
+    report.violations.extend(transactional.into_iter().flat_map(|load| load.finish(&cluster)));
     if plan.durability == Durability::Synced {
         report.false_reports.extend(TRANSACTIONAL.iter().filter_map(|topic| cluster.reported_loss(topic)));
     }
@@ -125,6 +122,15 @@ pub fn run_with(plan: &Plan, binaries: &[PathBuf]) -> Option<Report> {
         report.false_reports.extend(cluster.reported_loss(EMPTY));
     }
     Some(report)
+}
+
+fn start_transactions(cluster: &Cluster, durability: Durability) -> TransactionalLoad {
+    let load = TransactionalLoad::start(cluster, &TRANSACTIONAL, &TRANSACTIONAL[1..])
+        .with_share_group("workers")
+        .allowing_redeliveries(durability == Durability::PageCache);
+    load.wait_committed(1);
+    load.wait_accepted(1);
+    load
 }
 
 fn write_a_little(cluster: &Cluster) -> History {
