@@ -24,6 +24,7 @@ impl Threads {
     /// Starts all threads.
     pub(crate) fn start(shared: &Arc<Shared>, config: &StoreConfig, tasks: Receiver<Task>) -> io::Result<Self> {
         shared.driver.start(shared)?;
+        #[cfg_attr(not(target_os = "linux"), allow(unused_mut, reason = "only io_uring adds one"))]
         let mut writers = blocking::start(shared)?;
         if !config.disable_io_uring && shared.disk.is_real() {
             #[cfg(target_os = "linux")]
