@@ -13,7 +13,7 @@ use walrus_common::platform::disk::Disk;
 use walrus_common::platform::{Platform, disk};
 use walrus_common::sim::link_faults::PEER_PORT;
 use walrus_common::sim::steps::Step;
-use walrus_common::sim::{steps, trace};
+use walrus_common::sim::{durability_check, steps, trace};
 use walrus_common::types::{NodeId, PartitionId};
 use walrus_config::Config;
 use walrus_engine::node::Node;
@@ -266,7 +266,7 @@ impl Host {
             let carried = self.disk().carry_over(&old, &self.dir(), loss == Loss::Power);
             carried.expect("files in memory can be copied");
         }
-        sim.crash(self.name());
+        durability_check::ignoring(|| sim.crash(self.name()));
         std::fs::remove_dir_all(old).expect("files in memory can be removed");
     }
 
@@ -284,6 +284,8 @@ impl Host {
         self.crash(sim, Loss::Process);
         std::fs::remove_dir_all(self.dir()).expect("files in memory can be removed");
         std::fs::rename(self.snapshot_dir(), self.dir()).expect("the snapshot was taken");
+        // The snapshot lacks what was stored after it.
+        durability_check::take(self.disk_address());
     }
 
     /// Restarts the process.

@@ -376,7 +376,8 @@ impl Run {
     /// Advances all hosts by one tick and checks the invariants.
     fn step(&mut self) -> Result<(), Vec<String>> {
         sim::set_elapsed(self.sim.elapsed());
-        self.sim.step().map_err(|error| vec![format!("a node exited with an error: {error}")])?;
+        let cause = |error| panics::first().unwrap_or_else(|| format!("a node exited with an error: {error}"));
+        self.sim.step().map_err(|error| vec![cause(error)])?;
         self.faults.restart_failed(&mut self.sim);
         sim::set_elapsed(self.sim.elapsed());
         self.shared.nodes.set(self.hosts.iter().filter(|host| host.has_started()).count() as u64);

@@ -14,6 +14,7 @@
 
 pub mod bandwidth;
 pub mod disk_latency;
+pub mod durability_check;
 pub mod fence_check;
 pub mod link_faults;
 pub(crate) mod net;

@@ -85,6 +85,11 @@ impl Start {
         reuse::trim_at_startup(&files, &**disk, machine_crashed, is_suspect)
             .map_err(|error| StoreError::io(format!("truncating the reused files in {}", path.display()), error))?;
 
+        #[cfg(feature = "sim")]
+        walrus_common::sim::durability_check::started(walrus_common::platform::disk::address(disk), |uid| {
+            Some(std::fs::metadata(files.path(uid)).ok()?.len())
+        });
+
         let rebooted = identity.rebooted();
         // If the page cache survived, the segment files have every journaled batch and only need an fsync.
         let suspect = replayed.is_torn && (machine_crashed || fsync_all(&files, &**disk).is_err());
