@@ -24,7 +24,8 @@ pub fn sealed(disk: usize, uid: SegmentUid) {
     ENDS.with_borrow_mut(|ends| ends.remove(&(disk, uid)));
 }
 
-/// Runs `crash` and ignores what it stores. A store that is dropped finishes its writes, in files that nobody reads again.
+/// Runs `crash` and ignores what it stores. Dropping a store finishes its pending writes, but the next incarnation
+/// starts from a copy of the directory that was made before.
 pub fn ignoring(crash: impl FnOnce()) {
     let ends = ENDS.take();
     crash();
