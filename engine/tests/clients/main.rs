@@ -6,6 +6,8 @@ mod cli;
 #[cfg(feature = "cli")]
 mod cli_admin;
 #[cfg(feature = "cli")]
+mod cli_deletions;
+#[cfg(feature = "cli")]
 mod cli_foreign;
 mod examples;
 #[cfg(feature = "cli")]

@@ -5,6 +5,8 @@ use std::time::Duration;
 use byte_unit::Byte;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, Utc};
 
+use crate::output::count;
+
 /// Splits `NAME=VALUE` at the first `=`.
 pub(crate) fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
     text.split_once('=').map(|(name, value)| (name.into(), value.into())).ok_or("expected NAME=VALUE")
@@ -14,7 +16,7 @@ pub(crate) fn name_and_value(text: &str) -> Result<(String, String), &'static st
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     // To humantime, `5M` means five months.
     let duration = humantime::parse_duration(text).ok().filter(|_| !text.contains('M'));
-    duration.ok_or_else(|| "expected a duration with a unit, such as 500ms, 15m or 7d".into())
+    duration.ok_or_else(|| "expected a duration with a unit, such as 500ms, 15m (minutes) or 7d".into())
 }
 
 /// Parses a size in bytes such as `4096`, `500MB` (powers of 1,000) or `10GiB` (powers of 1,024).
@@ -76,6 +78,21 @@ pub(crate) fn show_duration(duration: Duration) -> String {
         }
     }
     if text.is_empty() { "0s".into() } else { text }
+}
+
+/// Spells out a duration in milliseconds: `6 minutes`, `1 day 12 hours`.
+pub(crate) fn spell_ms(millis: u64) -> String {
+    const UNITS: [(&str, u64); 5] =
+        [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1_000), ("millisecond", 1)];
+    let mut parts = Vec::new();
+    let mut rest = millis;
+    for (unit, length) in UNITS {
+        if rest >= length {
+            parts.push(count(rest / length, unit));
+            rest %= length;
+        }
+    }
+    if parts.is_empty() { count(0, "second") } else { parts.join(" ") }
 }
 
 /// Formats an age in milliseconds with at most two units: `42s`, `5m10s`, `3h20m`, `7d2h`.

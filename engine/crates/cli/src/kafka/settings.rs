@@ -128,6 +128,12 @@ pub(crate) fn describe_group(cluster: &mut Cluster, group: &str) -> Result<BTree
     Ok(all.map(|setting| (setting.name.to_string(), setting.value.unwrap_or_default().to_string())).collect_ordered())
 }
 
+/// Returns the settings that are set on the group, as opposed to defaults.
+pub(crate) fn group_overrides(cluster: &mut Cluster, group: &str) -> Result<BTreeMap<String, String>, KafkaError> {
+    let set = describe_group_with_sources(cluster, group)?.into_iter().filter(|it| it.config_source == SOURCE_GROUP);
+    Ok(set.map(|setting| (setting.name.to_string(), setting.value.unwrap_or_default().to_string())).collect_ordered())
+}
+
 /// Like [`describe_group`], but also tells where each value comes from.
 pub(crate) fn describe_group_with_sources(
     cluster: &mut Cluster,

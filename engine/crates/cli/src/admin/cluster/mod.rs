@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use walrus_common::level::Level;
 use walrus_common::types::NodeId;
 
+use super::partitions::Partitions;
 use super::{count, parse_reply};
 use crate::failure::Failure;
 use crate::session::Session;
@@ -78,10 +79,30 @@ impl ClusterCommand {
 
 /// Asks for confirmation, and starts removing a node. `lost` declares its disk lost.
 pub(crate) fn start_removal(session: &mut Session, node_id: NodeId, lost: bool) -> Result<(), Failure> {
-    let loss = if lost { " and discard any records that only it holds" } else { "" };
+    let loss = if lost && session.needs_confirmation { describe_loss(session, node_id) } else { String::new() };
     session.confirm(&format!("Remove node {node_id} from the cluster{loss}?"))?;
     let client = session.client()?;
     Ok(if lost { client.leave_lost(node_id) } else { client.leave(node_id) }?)
+}
+
+/// Says how many records the loss of a node's disk can take: those of the partitions with a segment that has no
+/// in-sync replica elsewhere.
+fn describe_loss(session: &mut Session, node_id: NodeId) -> String {
+    let number = match Partitions::load(session) {
+        Ok(partitions) => {
+            let rows = partitions.iter().map(|(_, _, row)| row);
+            let exposed: Vec<_> = rows.filter(|row| row.in_sync.iter().all(|node| *node == node_id)).collect();
+            let records = count(exposed.iter().map(|row| row.records).sum(), "record");
+            let names = count(exposed.len() as u64, "partition");
+            if exposed.iter().any(|row| row.leader_node.is_none()) {
+                format!("they cannot be counted, because some of the {names} at risk have no leader")
+            } else {
+                format!("up to {records} in {names}")
+            }
+        }
+        Err(failure) => format!("they cannot be counted: {failure}"),
+    };
+    format!(" and discard any records that only it holds ({number})")
 }
 
 fn accept_loss(session: &mut Session) -> Result<(), Failure> {

@@ -10,10 +10,12 @@ use serde_json::json;
 use walrus_client::protocol::SeekTo;
 use walrus_client::protocol::status::GroupKind;
 use walrus_common::collections::CollectOrdered;
+use walrus_common::types::Offset;
 
 use super::load::{Group, Groups};
 use super::share;
 use crate::admin::count;
+use crate::admin::partitions::Partitions;
 use crate::admin::position::{Position, Selection};
 use crate::failure::Failure;
 use crate::kafka::{Cluster, KafkaError, To, check, text, topic_name};
@@ -60,7 +62,7 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
         groups.require(name, "to create it, add --create and --topic")?;
     }
 
-    let Groups { cluster, loaded, .. } = &mut groups;
+    let Groups { cluster, loaded, partitions, .. } = &mut groups;
     if args.share {
         if loaded.iter().any(|group| group.kind == GroupKind::Kafka) {
             return Err(Failure::Refused(format!("--share: `{name}` is a consumer group; choose another name")));
@@ -92,6 +94,9 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
     }
 
     if !args.dry_run {
+        if let Some(queue) = loaded.iter().find(|group| group.kind == GroupKind::Share) {
+            confirm_skipping(session, queue, partitions, &moves)?;
+        }
         let (cursors, kafka): (Moves, Moves) = moves
             .clone()
             .into_iter()
@@ -108,6 +113,33 @@ pub(super) fn seek(session: &mut Session, args: &SeekArgs) -> Result<(), Failure
     }
 
     report_moves(session, args, &moves, owner)
+}
+
+/// Asks for confirmation if `moves` pass over records that a share group has not finished. Moving back cannot undo
+/// that, because the group forgets which ones they were.
+fn confirm_skipping(session: &Session, queue: &Group, partitions: &Partitions, moves: &Moves) -> Result<(), Failure> {
+    let skipped = queue.partitions.iter().filter_map(|it| {
+        let offsets = Offset(it.offset?)..Offset(*moves.get(&it.topic)?.get(&it.partition)?);
+        let records = partitions.get(&it.topic, it.partition)?.records_in(offsets);
+        Some(it.lag.map_or(records, |lag| lag.min(records)))
+    });
+    match skipped.sum() {
+        0 => Ok(()),
+        records => {
+            session.confirm(&format!("Let `{}` skip up to {}?", queue.name, count(records, "unfinished record")))
+        }
+    }
+}
+
+/// Says how many records the share group among `groups` has not finished in the selected partitions, if any.
+fn unfinished(groups: &[Group], only: Option<&Selection>) -> String {
+    let all = groups.iter().filter(|group| group.kind == GroupKind::Share).flat_map(|group| &group.partitions);
+    let selected = all.filter(|it| only.is_none_or(|only| only.contains(&it.topic, it.partition)));
+    match selected.map(|it| it.lag).sum() {
+        Some(0) => String::new(),
+        Some(records) => format!(" It forgets {}.", count(records, "unfinished record")),
+        None => " It forgets its unfinished records, which cannot be counted while a partition has no leader.".into(),
+    }
 }
 
 /// Prints each partition's previous and new offset. `owner` returns the group that reads a topic.
@@ -186,7 +218,7 @@ pub(super) fn delete(session: &mut Session, args: &DeleteArgs) -> Result<(), Fai
         }
         Some(only) => format!("the offsets of the group `{name}` in `{only}`"),
     };
-    session.confirm(&format!("Delete {what}?"))?;
+    session.confirm(&format!("Delete {what}?{}", unfinished(&groups.loaded, args.topic.as_ref())))?;
 
     for group in &groups.loaded {
         let partitions = selected(group);

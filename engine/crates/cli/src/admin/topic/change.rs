@@ -187,9 +187,10 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
     // Validating the partitions first means that an invalid argument changes nothing.
     let grown = args.partitions.filter(|wanted| *wanted > existing);
     grown.map_or(Ok(()), |count| add_partitions(&mut cluster, topic, count, true))?;
+    change_settings(&mut cluster, topic, &changes, true)?;
+    super::deletions::confirm_changes(session, &mut cluster, topic, &changes)?;
     if let Some(wanted) = args.replicas {
         // A reassignment cannot be validated without making it, so it is the first change.
-        change_settings(&mut cluster, topic, &changes, true)?;
         super::replicas::change(session, &mut cluster, topic, wanted.into())?;
     }
     change_settings(&mut cluster, topic, &changes, false)?;
@@ -201,7 +202,7 @@ pub(super) fn alter(session: &mut Session, args: &AlterArgs) -> Result<(), Failu
     }
 
     let partitions = args.partitions.unwrap_or(existing);
-    let shown = changes.iter().map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or("(default)")));
+    let shown = changes.iter().map(|(name, value)| settings::show_change(name, value.as_deref()));
     let shown = args.replicas.map(|count| format!("replicas={count}")).into_iter().chain(shown);
     let shown: Vec<String> =
         args.partitions.map(|count| format!("partitions={count}")).into_iter().chain(shown).collect();

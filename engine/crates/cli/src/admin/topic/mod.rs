@@ -1,6 +1,7 @@
 //! `walrus-cli topic`. The doc comments on the clap types are the `--help` text.
 
 mod change;
+mod deletions;
 mod repair;
 mod replicas;
 mod segments;
@@ -75,7 +76,7 @@ impl TopicCommand {
 
 /// Asks for confirmation, and deletes a topic.
 pub(crate) fn delete(session: &mut Session, topic: &str) -> Result<(), Failure> {
-    session.confirm(&format!("Delete the topic `{topic}` and all of its records?"))?;
+    deletions::confirm_topic(session, topic)?;
     session.client()?.delete(topic)?;
     Ok(session.output.done(json!({ "topic": topic }), "")?)
 }

@@ -30,35 +30,41 @@ pub(crate) struct RepairArgs {
     accept_loss: bool,
 }
 
+/// An object that is not intact, and the offset by which it was found.
+struct Finding {
+    partition: i32,
+    offset: u64,
+    object: VerifiedObject,
+}
+
+impl Finding {
+    fn has_lost_records(&self) -> bool {
+        self.object.state == ObjectState::Damaged && !self.object.lost.is_empty()
+    }
+}
+
 pub(super) fn run(session: &mut Session, args: &RepairArgs) -> Result<(), Failure> {
     let topic = args.topic.topic.as_str();
     let partitions = select(session, args)?;
-    if args.accept_loss {
-        session.confirm(&format!("Give up the records of `{}` that the bucket has lost?", args.topic))?;
-    }
 
     let mut client = Client::with_config(ClientConfig { request_timeout: OBJECT_TIMEOUT, ..session.config.clone() })?;
     let bar = if session.output.is_json() { ProgressBar::hidden() } else { ProgressBar::no_length() };
     let bar = bar.with_style(ProgressStyle::with_template("Verifying {msg}: {human_pos} objects").expect("is valid"));
 
     let mut objects = 0;
-    let mut damaged = 0;
-    let mut has_lost_records = false;
-    let mut rows = Vec::new();
+    let mut findings = Vec::new();
     for partition in partitions {
         let name = format!("{topic}/{partition}");
         let mut offset = args.offset.unwrap_or(0);
         bar.set_message(name.clone());
-        while let Some(reply) = client.repair(&name, offset, args.accept_loss)? {
+        while let Some(reply) = client.repair(&name, offset, false)? {
             let object: VerifiedObject = parse_reply(reply)?;
             bar.inc(1);
             objects += 1;
-            offset = object.next_offset.0;
-            damaged += u64::from(object.state == ObjectState::Damaged);
-            has_lost_records |= object.state == ObjectState::Damaged && !object.lost.is_empty();
+            let asked = std::mem::replace(&mut offset, object.next_offset.0);
             if let Some(line) = describe(&object) {
                 bar.suspend(|| session.output.note(&format!("{name}: {line}")));
-                rows.push(json!({ "partition": partition, "state": object.state, "error": object.error, "lost": object.lost }));
+                findings.push(Finding { partition, offset: asked, object });
             }
 
             if session.interrupted.load(Ordering::Relaxed) {
@@ -77,12 +83,19 @@ pub(super) fn run(session: &mut Session, args: &RepairArgs) -> Result<(), Failur
         return Err(Failure::Refused(text.into()));
     }
 
+    if args.accept_loss {
+        give_up(session, &mut client, topic, &mut findings)?;
+    }
+    let damaged = findings.iter().filter(|it| it.object.state == ObjectState::Damaged).count() as u64;
+    let row = |Finding { partition, object, .. }: &Finding| json!({ "partition": partition, "state": object.state, "error": object.error, "lost": object.lost });
+    let rows: Vec<_> = findings.iter().map(row).collect();
+
     let message = format!("verified {} of `{}`; {} had damage", count(objects, "object"), args.topic, rows.len());
     if damaged == 0 || session.output.is_json() {
         session.output.done(json!({ "topic": topic, "objects": objects, "damaged": rows }), &message)?;
     }
     if damaged > 0 {
-        let remedy = if has_lost_records {
+        let remedy = if findings.iter().any(Finding::has_lost_records) {
             "add --accept-loss to give up its evicted records"
         } else {
             "resume offloading with remote.storage.enable=true and remote.log.copy.disable=false"
@@ -91,6 +104,24 @@ pub(super) fn run(session: &mut Session, args: &RepairArgs) -> Result<(), Failur
             "{} cannot be replaced; put an intact copy back under the same key, or {remedy}",
             count(damaged, "damaged object")
         )));
+    }
+    Ok(())
+}
+
+/// Asks for confirmation, and gives up the lost records of `findings`.
+fn give_up(session: &Session, client: &mut Client, topic: &str, findings: &mut [Finding]) -> Result<(), Failure> {
+    let lost: Vec<&mut Finding> = findings.iter_mut().filter(|it| it.has_lost_records()).collect();
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let offsets = lost.iter().flat_map(|it| &it.object.lost).map(|gap| gap.next.0 - gap.from.0).sum();
+    session.confirm(&format!("Give up the {} of `{topic}` that the bucket has lost?", count(offsets, "record")))?;
+
+    for finding in lost {
+        let name = format!("{topic}/{}", finding.partition);
+        let Some(reply) = client.repair(&name, finding.offset, true)? else { continue };
+        finding.object = parse_reply(reply)?;
+        describe(&finding.object).inspect(|line| session.output.note(&format!("{name}: {line}")));
     }
     Ok(())
 }

@@ -115,6 +115,15 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value))
 }
 
+/// Formats a setting that was changed. A duration is also spelled out, so that nobody takes `6m` for months.
+pub(super) fn show_change(name: &str, value: Option<&str>) -> String {
+    let Some(value) = value else { return format!("{name}=(default)") };
+    match Setting::new(Some(value), SOURCE_TOPIC).limit() {
+        Some(ms) if unit(name) == Some("ms") => format!("{name}={value} ({})", units::spell_ms(ms)),
+        _ => format!("{name}={value}"),
+    }
+}
+
 /// The value of one setting, and where it comes from: `topic`, `cluster`, `broker` or `default`.
 #[derive(Debug, Serialize)]
 pub(super) struct Setting {

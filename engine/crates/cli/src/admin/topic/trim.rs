@@ -13,6 +13,7 @@ use crate::failure::Failure;
 use crate::kafka::Cluster;
 use crate::kafka::trim::delete_records;
 use crate::session::Session;
+use crate::units::show_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TrimArgs {
@@ -52,7 +53,11 @@ pub(super) fn run(session: &mut Session, args: &TrimArgs) -> Result<(), Failure>
 
     offsets.retain(|index, offset| partitions.get(topic, *index).is_none_or(|it| it.first_offset.0 < *offset));
     if !offsets.is_empty() {
-        session.confirm(&format!("Delete {what}?"))?;
+        let when = match args.before {
+            Position::Time(ms) => format!(", written before {}", show_time(ms)),
+            _ => String::new(),
+        };
+        session.confirm(&format!("Delete {what}{when}?"))?;
         cluster.retry(|cluster| delete_records(cluster, topic, &mut offsets))?;
     }
     Ok(session.output.done(fields, &format!("deleted {what}"))?)

@@ -121,7 +121,9 @@ impl PromoteArgs {
         review.check_idle(&before, &before);
         if !self.dry_run && review.obstacles().is_empty() {
             let what = count(pairs.len() as u64, "topic");
-            session.confirm(&format!("Promote {what}? Mirroring cannot be resumed afterwards."))?;
+            let copies = pairs.iter().map(|pair| (pair.name(), pair.topic().identity.as_str()));
+            let expiry = describe_expiry(session, pool.destination(), copies);
+            session.confirm(&format!("Promote {what}? Mirroring cannot be resumed afterwards.{expiry}"))?;
         }
         if self.dry_run || review.obstacles().is_empty() {
             std::thread::sleep(self.idle_for);
@@ -195,7 +197,8 @@ impl PromoteArgs {
             return Err(Failure::Refused("no unpromoted mirror matches; `topic list` lists the topics".into()));
         }
         let what = count(copies.len() as u64, "topic");
-        session.confirm(&format!("Promote {what} without the source's remaining records and its groups?"))?;
+        let expiry = describe_expiry(session, &mut destination, copies.iter().map(|(name, id)| (&**name, &**id)));
+        session.confirm(&format!("Promote {what} without the source's remaining records and its groups?{expiry}"))?;
         for (name, identity) in &copies {
             let ends = Layout::read(destination.cluster(), &[name])?[0].ends();
             tombstones::delete_group(destination.cluster(), name)?;
@@ -203,6 +206,27 @@ impl PromoteArgs {
         }
         let fields = json!({ "topics": copies.keys().collect::<Vec<_>>() });
         Ok(session.output.done(fields, &format!("promoted {what}"))?)
+    }
+}
+
+/// Says how many records retention deletes once the `copies`, each a name and the identity of its source, are promoted.
+fn describe_expiry<'a>(
+    session: &Session,
+    destination: &mut Destination,
+    copies: impl Iterator<Item = (&'a str, &'a str)>,
+) -> String {
+    if !session.needs_confirmation {
+        return String::new();
+    }
+    let expired = copies.map(|(name, identity)| {
+        let layout = Layout::read(destination.cluster(), &[name])?.remove(0);
+        let ends = destination.expired_ends(name, identity, layout.partitions().len())?;
+        Ok(layout.partitions().iter().zip(ends).map(|(it, end)| (end - it.log_start).max(0) as u64).sum::<u64>())
+    });
+    match expired.sum::<Result<u64, Failure>>() {
+        Ok(0) => String::new(),
+        Ok(records) => format!(" Retention then deletes up to {}.", count(records, "record")),
+        Err(failure) => format!(" The records that retention then deletes cannot be counted: {failure}."),
     }
 }
 
