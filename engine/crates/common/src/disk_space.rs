@@ -7,7 +7,7 @@ use crate::types::Pressure;
 /// The reserve is this fraction of the file system, up to the default size of a segment.
 const RESERVE_DIVISOR: u64 = 20;
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// Space is ample while it exceeds this fraction of what the node stores: until the disk is 80% full.
+/// Space is ample while it exceeds this fraction of the used space: until the disk is 80% full.
 const AMPLE_DIVISOR: u64 = 4;
 /// A report is outdated once the free space has changed by this fraction. Reports are therefore rare while there is
 /// plenty, and precise when it matters.
@@ -48,9 +48,10 @@ impl DiskSpace {
         self.after(bytes).pressure().leaves_room() && self.free_bytes >= 2 * bytes + self.reserve_bytes()
     }
 
-    /// Returns true if a node that stores `stored_bytes` should take a copy that could as well stay where it is.
-    pub fn is_ample_for(self, bytes: u64, stored_bytes: u64) -> bool {
-        self.free_bytes > stored_bytes / AMPLE_DIVISOR + 2 * bytes
+    /// Returns true if the disk should take a copy that could as well stay where it is. The files of other tenants count.
+    pub fn is_ample_for(self, bytes: u64) -> bool {
+        let used_bytes = self.total_bytes.saturating_sub(self.free_bytes);
+        self.free_bytes > used_bytes / AMPLE_DIVISOR + 2 * bytes
     }
 
     /// Returns the least space that a disk can have while this is its last report.

@@ -177,12 +177,8 @@ impl MoveJob {
         let space = disk_space(log);
         // The plan has checked the room, but only if this node has reported its space, and others may have written since.
         let is_reported = log.context().metadata.view(|state| state.spaces.contains_key(&me));
-        let stored_bytes = log.balance().progress().disks.get(&me).map_or(0, |disk| disk.stored_bytes);
-        let fits = |bytes| {
-            space.is_none_or(|space| {
-                space.has_room_for(bytes) && (is_reported || space.is_ample_for(bytes, stored_bytes))
-            })
-        };
+        let fits =
+            |bytes| space.is_none_or(|space| space.has_room_for(bytes) && (is_reported || space.is_ample_for(bytes)));
 
         let mut bytes = 0;
         let mut submitted = 0;

@@ -182,7 +182,7 @@ impl Layout {
             let giver = &self.disks[&swap.from];
             let receiver = &self.disks[&swap.to];
             let has_room = receiver.space.is_none_or(|space| space.has_room_for(bytes));
-            let is_ample = receiver.space.is_none_or(|space| space.is_ample_for(bytes, receiver.bytes));
+            let is_ample = receiver.space.is_none_or(|space| space.is_ample_for(bytes));
             let evens_out = || {
                 let high = giver.share(0);
                 bytes > 0 && receiver.share(bytes) + high / MARGIN_DIVISOR < high

@@ -117,10 +117,22 @@ fn a_segment_returns_to_the_list() {
 #[test]
 fn disks_are_filled_in_proportion_to_their_sizes_and_only_while_they_have_room() {
     let mut state = cluster(&[""; 3], &[&[1][..]; 100], GIB);
-    for (node_id, total, free) in [(1, 400, 300), (2, 100, 100), (3, 400, 8)] {
+    for (node_id, total, free) in [(1, 400, 300), (2, 100, 100), (3, 400, 97)] {
         state.spaces.insert(NodeId(node_id), DiskSpace { total_bytes: total * GIB, free_bytes: free * GIB });
     }
     assert_eq!(stored(&settle(&state).0), [78 * GIB, 18 * GIB, 4 * GIB]);
+}
+
+#[test]
+fn a_disk_that_others_have_filled_receives_only_segments_that_gain_a_rack() {
+    let moves = |racks: &[&str]| {
+        let mut state = cluster(racks, &[&[1, 2][..]; 10], GIB);
+        for (node_id, free) in [(1, 900), (2, 900), (3, 180)] {
+            state.spaces.insert(NodeId(node_id), DiskSpace { total_bytes: 1000 * GIB, free_bytes: free * GIB });
+        }
+        Layout::of(&state).plan().moves.len()
+    };
+    assert_eq!([moves(&["a", "b", "c"]), moves(&["a", "a", "c"])], [0, 10]);
 }
 
 #[test]
