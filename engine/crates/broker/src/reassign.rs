@@ -1,20 +1,23 @@
 //! Handles an operator's request to move partitions to other nodes, or to change a topic's replication factor.
 //!
 //! The request rolls the open segment over to the new nodes. If other nodes hold any segment, it first records a
-//! [`Reassignment`], which moves the sealed ones in the background. The cluster may move the partition again after that.
+//! [`Reassignment`], which moves the sealed ones in the background. Only a topic that rotates moves again by itself.
 //!
 //! The followers are always chosen by placement. Kafka has no request that changes the replication factor, so tools do
 //! that by listing more or fewer replicas. Such a request sets the factor and the leaders, and its followers only say
-//! which holders may stay. A request that only asks for different followers is rejected, because the balancer would
-//! undo it.
+//! which holders may stay.
+//!
+//! *Invariant:* a request is rejected if a rule of the balancer would undo it: if it only asks for different followers,
+//! gives up a rack, or takes a leader out of its topic's racks. So is one that moves the only replica of a topic that
+//! rotates, because an operator takes the end of a reassignment as the permission to switch the old node off.
 
 use std::collections::{BTreeSet, HashSet};
 
 use walrus_common::collections::{CollectOrdered, SmallMap};
-use walrus_common::types::{HandoverCause, NodeId, SegmentUid};
+use walrus_common::types::{HandoverCause, NodeId, Rotation, SegmentUid};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_lifecycle::balancer;
-use walrus_metadata::balance::{Handover, expected_replicas};
+use walrus_metadata::balance::{Handover, expected_replicas, gains_rack};
 use walrus_metadata::state::{
     Command, ConfigChange, Outcome, PartitionInfo, Reassignment, ReassignmentChange, SegmentAt, State, TopicConfig,
 };
@@ -68,7 +71,9 @@ pub async fn reassign(
 ) -> Result<(), BrokerError> {
     let log = &broker.log;
     log.catch_up().await?;
-    let unreachable = broker.context.metadata.unreachable_nodes();
+    // A node is down for this request as soon as `Metadata` leaves it out, which is before its lease has expired.
+    let mut unreachable = broker.context.metadata.unreachable_nodes();
+    broker.recent_replica_lag(&[topic], &mut unreachable).await;
     let Plan { resize, assignments, changes } =
         broker.context.metadata.view(|state| validate(state, &unreachable, topic, assignments))?;
     let is_resized = resize.is_some();
@@ -181,6 +186,9 @@ fn validate(
         if must_record && chosen.len() < count {
             return Err(invalid(format!("too few nodes are running to give partition {index} {count} replicas")));
         }
+        let changes_factor = is_resized || partition.last().replicas.len() != count;
+        require_lasting(state, unreachable, partition, &chosen, replicas, changes_factor)?;
+
         if must_record || chosen.len() == count && grows_in_place(partition, &chosen) {
             plan.changes.push(change_to(partition, &chosen));
         }
@@ -228,9 +236,15 @@ fn choose_replicas(
     let index = assignment.index;
     let leader = assignment.replicas[0];
     let expected = expected_replicas(state, unreachable, replicas, leader);
+    let is_unavailable = |node_id: &NodeId| unreachable.contains(node_id) || state.leaving.contains(node_id);
     let cannot_lead = || {
-        let text = "it is down or leaving, or too few other nodes are running";
-        invalid(format!("node {leader} cannot lead partition {index}: {text}"))
+        invalid(if is_unavailable(&leader) {
+            format!(
+                "node {leader} cannot lead partition {index}, because it is down or leaving; list another one first"
+            )
+        } else {
+            format!("too few nodes are running to give partition {index} its replicas; start the others")
+        })
     };
     if expected.is_empty() {
         return Err(cannot_lead());
@@ -246,9 +260,60 @@ fn choose_replicas(
         return Err(wrong_followers(state, unreachable, replicas, index));
     }
 
+    // The holders that the list leaves out must not be given up for a node that cannot take their place.
+    if assignment.replicas.iter().any(is_unavailable) {
+        return Ok(expected);
+    }
+
     let avoided = unreachable.union(removed).copied().collect_ordered();
     let chosen = expected_replicas(state, &avoided, replicas, leader);
     if chosen.is_empty() { Err(cannot_lead()) } else { Ok(chosen) }
+}
+
+/// Fails if the balancer would undo the move of a partition to the `chosen` nodes. `replicas` is the replication factor.
+fn require_lasting(
+    state: &State,
+    unreachable: &BTreeSet<NodeId>,
+    partition: &PartitionInfo,
+    chosen: &[NodeId],
+    replicas: u32,
+    changes_factor: bool,
+) -> Result<(), BrokerError> {
+    let index = partition.index;
+    let config = &state.topic_of(partition).config;
+    let leader = chosen[0];
+    let emptied = removed_nodes(partition, chosen);
+    let is_retry = partition.reassignment.as_ref().is_some_and(|recorded| recorded.replicas == chosen);
+    if is_retry {
+        return Ok(());
+    }
+
+    // A rack that is down counts, because the leader returns with it. It must not hold up a new factor, though.
+    let racks = state.leader_racks(&partition.topic, config);
+    let preferred = state.in_first_rack(racks, state.nodes.keys().copied().filter(|id| !state.leaving.contains(id)));
+    let is_emptied = |node_id| emptied.contains(node_id) && !(changes_factor && unreachable.contains(node_id));
+    let leaves_rack = leader != partition.last().leader || preferred.iter().any(is_emptied);
+    if leaves_rack && !preferred.contains(&leader) {
+        let preferred: Vec<u64> = preferred.iter().map(|node_id| node_id.0).collect();
+        return Err(invalid(format!(
+            "walrus.leader.racks is `{racks}`, so partition {index} would return from node {leader} to one of the nodes \
+             {preferred:?}; list one of those first, or change the setting with `walrus-cli topic alter --leader-racks`"
+        )));
+    }
+
+    if emptied.is_empty() {
+        return Ok(());
+    }
+    if chosen.len() == 1 && !changes_factor && config.effective_rotation() != Rotation::Never {
+        return Err(invalid(format!(
+            "the topic rotates, so the only replica of partition {index} could return to its old node; run \
+             `walrus-cli topic alter --rotate never` first"
+        )));
+    }
+    if gains_rack(state, chosen, &expected_replicas(state, unreachable, replicas, leader)) {
+        return Err(wrong_followers(state, unreachable, replicas, index));
+    }
+    Ok(())
 }
 
 /// Returns the change that records a reassignment to `replicas`, in place of any that is in progress.

@@ -14,6 +14,7 @@ use walrus_testkit::text::RawClient;
 use walrus_testkit::timing::FAILOVER;
 
 use crate::support::kafka_client::{call, connect};
+use crate::support::verdict::cli;
 
 const RECORDS: usize = 35;
 
@@ -77,7 +78,41 @@ fn pause_copying(cluster: &Cluster, is_paused: bool) {
 
 /// Starts a cluster whose topic `t` has several segments on these nodes.
 fn with_backlog(nodes: u64, replicas: &[i32]) -> Cluster {
-    let cluster = Cluster::start_with(nodes, &[FAILOVER]);
+    add_backlog(Cluster::start_with(nodes, &[FAILOVER]), replicas)
+}
+
+/// Starts one node in each of `racks`, with the command-line client allowed in.
+fn in_racks(racks: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare_here(racks.len() as u64, &[FAILOVER]);
+    cluster.set_secure(false);
+    for (id, rack) in (1..).zip(racks) {
+        cluster.node_mut(id).flags.push(format!("--rack={rack}"));
+    }
+    cluster.start_all_fresh();
+    cluster
+}
+
+fn run(cluster: &Cluster, command: &str) {
+    eventually(command, || cli(cluster.node(1), command).status.success());
+}
+
+#[track_caller]
+fn assert_rejected(cluster: &Cluster, replicas: &[i32], reason: &str) {
+    eventually("the plan is rejected with its reason", || {
+        let (code, message) = alter(cluster, Some(replicas));
+        assert_ne!(code, 0, "{replicas:?} was accepted");
+        code == 39 && message.contains(reason)
+    });
+    assert_eq!(listed(cluster), None);
+}
+
+fn kill(cluster: &mut Cluster, id: u64) {
+    cluster.node_mut(id).kill();
+    let request = MetadataRequest::default().with_topics(None);
+    eventually("the node counts as down", || ask(cluster, &request, 12).brokers.len() == cluster.running().len());
+}
+
+fn add_backlog(cluster: Cluster, replicas: &[i32]) -> Cluster {
     cluster.register("t", &["rotate=never", "segment_entries=10", &format!("replicas={}", replicas.len())]);
     reassign(&cluster, replicas);
     for _ in 0..RECORDS {
@@ -144,4 +179,57 @@ fn a_higher_replication_factor_is_listed_until_the_listed_nodes_have_all_segment
     pause_copying(&cluster, false);
     eventually("the reassignment is complete", || listed(&cluster).is_none());
     assert_eq!(holders(&cluster), [1, 2]);
+}
+
+#[test]
+fn a_leader_is_not_reassigned_out_of_the_racks_to_which_it_would_return() {
+    let mut cluster = add_backlog(in_racks(&["a", "b", "c"]), &[3]);
+    run(&cluster, "topic alter t --leader-racks c");
+    assert_rejected(&cluster, &[2], "walrus.leader.racks");
+
+    cluster.node_mut(3).stop();
+    assert_rejected(&cluster, &[2], "walrus.leader.racks");
+    cluster.start_node(3);
+
+    run(&cluster, "topic alter t --leader-racks b");
+    reassign(&cluster, &[2]);
+    eventually("the partition has moved", || holders(&cluster) == [2]);
+}
+
+#[test]
+fn the_only_replica_of_a_topic_that_rotates_is_not_reassigned() {
+    let cluster = add_backlog(in_racks(&["a", "b"]), &[1]);
+    run(&cluster, "topic alter t --rotate load");
+    assert_rejected(&cluster, &[2], "--rotate never");
+}
+
+#[test]
+fn a_lower_replication_factor_gives_up_no_rack() {
+    let cluster = in_racks(&["a", "a", "b"]);
+    cluster.register("t", &["rotate=never", "replicas=3"]);
+    reassign(&cluster, &[1, 2, 3]);
+    assert_rejected(&cluster, &[1, 2], "[1, 3]");
+
+    run(&cluster, "topic alter t --replicas 2 --yes");
+    eventually("both racks keep the partition", || holders(&cluster) == [1, 3]);
+}
+
+#[test]
+fn a_lower_replication_factor_keeps_the_nodes_that_run() {
+    let lowerings: [fn(&Cluster); 2] = [|it| run(it, "topic alter t --replicas 2 --yes"), |it| reassign(it, &[1, 2])];
+    for lower in lowerings {
+        let mut cluster = add_backlog(in_racks(&["a", "b", "c"]), &[1, 2, 3]);
+        kill(&mut cluster, 2);
+        lower(&cluster);
+        eventually("the running nodes have the partition", || holders(&cluster) == [1, 3]);
+    }
+}
+
+#[test]
+fn the_factor_of_a_partition_that_never_had_the_node_that_is_down_can_be_lowered() {
+    let mut cluster = in_racks(&["a", "b", "c"]);
+    kill(&mut cluster, 2);
+    cluster.register("t", &["replicas=3"]);
+    run(&cluster, "topic alter t --replicas 2 --yes");
+    eventually("the factor is stored", || cluster.state(1, "t")["settings"]["replicas"] == 2);
 }

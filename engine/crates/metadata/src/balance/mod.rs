@@ -16,7 +16,7 @@ use walrus_common::collections::{CollectOrdered, SmallMap};
 use walrus_common::types::{HandoverCause, NodeId, Pressure, SegmentUid};
 
 use crate::placement;
-use crate::placement::{LiveNodes, Placer};
+use crate::placement::{LiveNodes, Placer, Rules};
 use crate::state::{PartitionIndex, PartitionInfo, Phase, Placement, Replica, SegmentAt, State};
 
 /// Maximum number of steps of each kind in one plan.
@@ -76,6 +76,13 @@ pub fn expected_replicas(
     // Tools check this list long after they have read it, so it must not change with the free space.
     let all: Vec<NodeId> = state.nodes.keys().copied().collect();
     Some(placer.replicas(leader, &all, |_| ())).filter(|nodes| placer.placement(nodes).is_ok()).unwrap_or_default()
+}
+
+/// Returns true if `better` is spread over more racks than `set`, so that balancing would move a partition away from `set`.
+pub fn gains_rack(state: &State, set: &[NodeId], better: &[NodeId]) -> bool {
+    let mut rules = Rules::default();
+    let rule = rules.get(state, set.len());
+    better.len() == set.len() && rule.spread(better) < rule.spread(set)
 }
 
 /// A request to roll over an open segment.

@@ -32,7 +32,7 @@ impl State {
     }
 
     /// Returns the `nodes` that are in the first of `racks` that has any of them, or else all.
-    pub(crate) fn in_first_rack(&self, racks: &str, nodes: impl Iterator<Item = NodeId> + Clone) -> Vec<NodeId> {
+    pub fn in_first_rack(&self, racks: &str, nodes: impl Iterator<Item = NodeId> + Clone) -> Vec<NodeId> {
         let in_rack = |rack| nodes.clone().filter(|node_id| self.rack(*node_id) == Some(rack)).collect::<Vec<_>>();
         let listed = racks.split(',').filter(|rack| !rack.is_empty());
         listed.map(in_rack).find(|found| !found.is_empty()).unwrap_or_else(|| nodes.collect())

@@ -1,9 +1,10 @@
 //! `topic alter --replicas`. Kafka has no request for a new replication factor, so this reassigns all partitions.
 
 use kafka_protocol::messages::alter_partition_reassignments_request::{ReassignablePartition, ReassignableTopic};
-use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
+use kafka_protocol::messages::metadata_response::{MetadataResponseBroker, MetadataResponsePartition};
 use kafka_protocol::messages::{AlterPartitionReassignmentsRequest, BrokerId};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::admin::{count, parse_reply};
 use crate::failure::Failure;
@@ -21,6 +22,12 @@ struct Factor {
     replicas: usize,
 }
 
+/// The part of the cluster's status that lists its nodes.
+#[derive(Deserialize)]
+struct Members {
+    nodes: Vec<IgnoredAny>,
+}
+
 /// Sets the replication factor, and returns once all partitions write with it. Their leaders stay.
 pub(super) fn change(session: &mut Session, cluster: &mut Cluster, topic: &str, wanted: usize) -> Result<(), Failure> {
     let factor = parse_reply::<State>(session.client()?.state(topic)?)?.settings.replicas;
@@ -30,14 +37,14 @@ pub(super) fn change(session: &mut Session, cluster: &mut Cluster, topic: &str, 
     if is_in_effect && factor == wanted {
         return Ok(());
     }
-    // The broker would see no change in the request, and keep the higher factor.
-    if is_in_effect && factor > wanted {
+    // The broker would see no change in the request, and keep the higher factor. It counts the nodes that are down too.
+    if is_in_effect && factor > wanted && members(session)? <= wanted {
         return Err(Failure::Refused(format!(
             "--replicas: `{topic}` has {replicas} already, one per node, and gets up to {factor} as nodes are added; \
              lower the number after adding a node"
         )));
     }
-    let nodes: Vec<BrokerId> = cluster.metadata(Some(&[]))?.brokers.iter().map(|node| node.node_id).collect();
+    let nodes = cluster.metadata(Some(&[]))?.brokers;
     if nodes.len() < wanted {
         return Err(Failure::Refused(format!(
             "--replicas: {replicas} need as many running nodes, but the cluster has {}; start or add nodes first",
@@ -56,19 +63,46 @@ pub(super) fn change(session: &mut Session, cluster: &mut Cluster, topic: &str, 
     Ok(())
 }
 
-fn reassign(cluster: &mut Cluster, topic: &str, nodes: &[BrokerId], wanted: usize) -> Result<(), KafkaError> {
+/// Returns the number of nodes in the cluster, whether they run or not.
+fn members(session: &mut Session) -> Result<usize, Failure> {
+    Ok(parse_reply::<Members>(session.client()?.cluster_status()?)?.nodes.len())
+}
+
+/// Returns the leader of a partition, and followers from among the `running` nodes.
+///
+/// The cluster chooses the followers, but empties the nodes that are not listed. The current ones come first, which lets a
+/// retry skip the finished partitions.
+fn listed(partition: &MetadataResponsePartition, running: &[MetadataResponseBroker], wanted: usize) -> Vec<BrokerId> {
+    let find = |id: &BrokerId| running.iter().find(|node| node.node_id == *id);
+    let rack = |id: &BrokerId| find(id)?.rack.as_ref();
+    let current = &partition.replica_nodes;
+
+    let mut replicas = vec![partition.leader_id];
+    if wanted > current.len() {
+        replicas.extend(current.iter().filter(|id| **id != partition.leader_id));
+    }
+    while replicas.len() < wanted {
+        let candidates = current.iter().filter_map(find).chain(running).map(|node| node.node_id);
+        let sharing_rack =
+            |id: &BrokerId| replicas.iter().filter(|it| rack(id).is_some() && rack(it) == rack(id)).count();
+        let Some(next) = candidates.filter(|id| !replicas.contains(id)).min_by_key(sharing_rack) else { break };
+        replicas.push(next);
+    }
+    replicas
+}
+
+fn reassign(
+    cluster: &mut Cluster,
+    topic: &str,
+    nodes: &[MetadataResponseBroker],
+    wanted: usize,
+) -> Result<(), KafkaError> {
     let assign = |partition: &MetadataResponsePartition| {
         let index = partition.partition_index;
         if partition.leader_id.0 < 0 {
             return Err(KafkaError::NoLeader { topic: topic.into(), partition: index });
         }
-        // The cluster chooses the followers. Listing the current ones first lets a retry skip finished partitions.
-        let mut replicas = vec![partition.leader_id];
-        for node in partition.replica_nodes.iter().chain(nodes) {
-            if replicas.len() < wanted && !replicas.contains(node) {
-                replicas.push(*node);
-            }
-        }
+        let replicas = listed(partition, nodes, wanted);
         Ok(ReassignablePartition::default().with_partition_index(index).with_replicas(Some(replicas)))
     };
     let partitions = cluster.try_topic(topic)?.partitions.iter().map(assign).collect::<Result<_, _>>()?;
