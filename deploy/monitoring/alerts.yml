@@ -146,7 +146,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} rejects writes."
-          runbook: docs/runbooks.md#a-disk-is-full
+          runbook: docs/runbooks.md#a-disk-rejects-writes
 
       - alert: WalrusUnreadableReplicas
         expr: walrus_unreadable_replicas > 0

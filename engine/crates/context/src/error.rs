@@ -163,7 +163,7 @@ impl std::error::Error for BrokerError {}
 impl From<StoreError> for BrokerError {
     fn from(error: StoreError) -> Self {
         let kind = match &error {
-            StoreError::DiskFull => ErrorKind::DiskFull,
+            full if full.is_lack_of_space() => ErrorKind::DiskFull,
             StoreError::PoolEmpty | StoreError::TooManyFiles => ErrorKind::Overloaded,
             StoreError::Closed | StoreError::Cut { .. } => ErrorKind::NotReady,
             StoreError::Undecided { .. } => ErrorKind::Timeout,

@@ -89,7 +89,7 @@ impl Error {
     /// Converts an error of the store. This is not a `From`, so that the store stays out of the public API.
     pub(crate) fn from_store(error: StoreError) -> Self {
         match error {
-            StoreError::DiskFull => Error::DiskFull,
+            full if full.is_lack_of_space() => Error::DiskFull,
             StoreError::TooLarge { bytes, .. } => Error::TooLarge { bytes },
             StoreError::IdentityLost { path, .. }
             | StoreError::StampMismatch { path }

@@ -21,12 +21,22 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub async fn run(log: Arc<Log>) {
     let stopping = log.context.shutdown.stopping();
     tokio::pin!(stopping);
+    let mut reported = None;
     loop {
         tokio::select! {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
             () = &mut stopping => return,
         }
         try_again(&log).await;
+
+        let cause = log.store.health().write_error().map(|error| error.to_string());
+        if let Some(error) = &cause
+            && cause != reported
+        {
+            tracing::error!(error, "the disk rejects writes");
+            update_appends(&log);
+        }
+        reported = cause;
     }
 }
 
@@ -41,7 +51,7 @@ pub(crate) async fn try_again(log: &Arc<Log>) {
         if log.store.health().write_error().is_none() {
             tracing::info!("the disk accepts writes again");
         }
-        resume(log);
+        update_appends(log);
     }
 }
 
@@ -55,9 +65,10 @@ pub fn reject_if_disk_blocked(log: &Log, id: PartitionId, chain: &mut Chain) {
     }
 }
 
-fn resume(log: &Log) {
+/// Resumes the appends that wait for the disk, or has them rejected with the current cause.
+fn update_appends(log: &Log) {
     for partition in log.partitions.all() {
-        if !partition.chain().waits_for_disk || log.store.health().write_error_of(partition.id).is_some() {
+        if !partition.chain().waits_for_disk {
             continue;
         }
         partition.change(|chain| {
@@ -65,6 +76,7 @@ fn resume(log: &Log) {
                 // A failed segment stays closed, and its rollover is already in progress.
                 let is_open = chain.last().segment.as_ref().is_some_and(Segment::is_open);
                 chain.writing = if is_open { AppendState::Open } else { AppendState::RollingOver };
+                reject_if_disk_blocked(log, partition.id, chain);
             }
         });
     }

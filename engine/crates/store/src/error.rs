@@ -12,9 +12,24 @@ use crate::format::{STORE_VERSION, STORE_VERSION_MIN};
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The device is out of space or quota. The rejected records are not stored.
-    #[error("the disk is full")]
+    /// The device is out of space. The rejected records are not stored.
+    #[error("the disk is full; grow it, or move other files off it")]
     DiskFull,
+    /// A quota allows no more bytes or files. The rejected records are not stored.
+    #[error("the disk quota is used up; raise the quota of the node's user, group or project")]
+    QuotaExceeded,
+    /// The file system can hold no more files. The rejected records are not stored.
+    #[error("the file system has no inode left (see `df -i`); grow it, or move other files off it")]
+    NoInodes,
+    /// Writes fail for another reason than a shortage.
+    #[error("writes to {dir} fail: {reason}; {remedy}")]
+    Unwritable {
+        /// The directory of the segments.
+        dir: Arc<str>,
+        /// The error of the system.
+        reason: Arc<str>,
+        remedy: &'static str,
+    },
     /// The process or the system is out of file descriptors. The rejected records are not stored.
     #[error("no file descriptor is left; raise the limit (ulimit -n)")]
     TooManyFiles,
@@ -127,7 +142,12 @@ impl StoreError {
 
     /// Returns true if a resource is exhausted that may become available again.
     pub fn is_shortage(&self) -> bool {
-        matches!(self, StoreError::DiskFull | StoreError::TooManyFiles)
+        self.is_lack_of_space() || matches!(self, StoreError::TooManyFiles)
+    }
+
+    /// Returns true if the file system has no more bytes, inodes or quota to give.
+    pub fn is_lack_of_space(&self) -> bool {
+        matches!(self, StoreError::DiskFull | StoreError::QuotaExceeded | StoreError::NoInodes)
     }
 
     /// Returns true if the device has failed to read or write (`EIO`).
@@ -143,14 +163,37 @@ impl StoreError {
     /// Returns the shortage that `error` stands for, if any.
     pub(crate) fn shortage(error: &io::Error) -> Option<Self> {
         match error.raw_os_error()? {
-            libc::ENOSPC | libc::EDQUOT => Some(StoreError::DiskFull),
+            libc::ENOSPC => Some(StoreError::DiskFull),
+            libc::EDQUOT => Some(StoreError::QuotaExceeded),
             libc::EMFILE | libc::ENFILE => Some(StoreError::TooManyFiles),
             _ => None,
         }
     }
 
+    /// Returns the cause of a failed write to a file in `dir`, with a remedy that deletes no record.
+    pub(crate) fn of_write(dir: &Path, error: &io::Error) -> Self {
+        // The system gives the same error for a lack of bytes and of inodes.
+        let lacks_inodes = || rustix::fs::statvfs(dir).is_ok_and(|stats| stats.f_files > 0 && stats.f_favail == 0);
+        match StoreError::shortage(error) {
+            Some(StoreError::DiskFull) if lacks_inodes() => return StoreError::NoInodes,
+            Some(shortage) => return shortage,
+            None => {}
+        }
+
+        let remedy = match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::StaleNetworkFileHandle => {
+                "put the data directory back or mount its volume, then restart the node"
+            }
+            io::ErrorKind::ReadOnlyFilesystem => "find the reason with `dmesg`, then mount the file system writable",
+            io::ErrorKind::PermissionDenied => "let the node's user write to the directory and its files",
+            io::ErrorKind::FileTooLarge => "raise the limit on the size of files (ulimit -f)",
+            _ => "check the device and its file system with `dmesg`",
+        };
+        StoreError::Unwritable { dir: dir.display().to_string().into(), reason: error.to_string().into(), remedy }
+    }
+
     pub(crate) fn io(what: impl Into<Arc<str>>, error: io::Error) -> Self {
-        if let Some(full @ StoreError::DiskFull) = StoreError::shortage(&error) {
+        if let Some(full) = StoreError::shortage(&error).filter(StoreError::is_lack_of_space) {
             return full;
         }
         StoreError::Io { what: what.into(), error: Arc::new(error) }

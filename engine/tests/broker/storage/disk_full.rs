@@ -117,6 +117,7 @@ fn a_full_segments_disk_rejects_writes_without_changing_the_metadata() {
     disk.fill_files().expect("the disk is filled");
     assert_eq!(client.call("REGISTER other"), "OK");
     assert_rejected_without_metadata_change(&mut client, "other", "ERR DiskFull ");
+    assert_reported(&mut client, "other", "disk_unwritable", "no inode left");
     assert_eq!(client.call("PUT t x"), "OK", "an existing file can still grow");
     disk.make_space().expect("space is freed");
     eventually("writes resume", || client.call("PUT other x") == "OK");
@@ -139,6 +140,59 @@ fn writes_rejected_for_any_exhausted_resource_change_no_metadata() {
         eventually("writes resume", || client.call("PUT t x") == "OK");
         broker.stop();
     }
+}
+
+#[test]
+fn a_failed_write_is_reported_by_its_cause() {
+    let disk = Arc::new(FaultDisk::default());
+    let mut broker = TestBroker::start_on(Arc::clone(&disk) as _);
+    let mut client = broker.client();
+    assert_eq!(client.call("REGISTER t"), "OK");
+    assert_eq!(client.call("PUT t x"), "OK");
+    disk.set(Fault::Write { errno: libc::EDQUOT, after_bytes: 0 });
+    assert_reported(&mut client, "t", "disk_unwritable", "raise the quota");
+
+    // The cause changes while writes stay blocked.
+    for (errno, kind, words) in [
+        (libc::ENOSPC, "disk_full", "grow it"),
+        (libc::EMFILE, "disk_unwritable", "ulimit -n"),
+        (libc::EROFS, "disk_unwritable", "mount the file system writable"),
+        (libc::EACCES, "disk_unwritable", "let the node's user write"),
+        (libc::EIO, "disk_unwritable", "check the device"),
+    ] {
+        disk.set(Fault::Write { errno, after_bytes: 0 });
+        assert_reported(&mut client, "t", kind, words);
+    }
+    disk.set(Fault::None);
+    eventually("writes resume", || client.call("PUT t x") == "OK");
+    broker.stop();
+}
+
+#[test]
+fn a_missing_directory_is_not_called_a_full_disk() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let mut broker = TestBroker::start_with(|config| config.data_dir = dir.path().join("data"));
+    let mut client = broker.client();
+    std::fs::rename(dir.path().join("data/segments"), dir.path().join("moved")).expect("the directory is moved");
+    assert_eq!(client.call("REGISTER t"), "OK");
+    assert_reported(&mut client, "t", "disk_unwritable", "put the data directory back");
+
+    std::fs::rename(dir.path().join("moved"), dir.path().join("data/segments")).expect("the directory is put back");
+    eventually("writes resume", || client.call("PUT t x") == "OK");
+    broker.stop();
+}
+
+/// Waits until a write is rejected with these words, and the only problem of the disk has this kind and has them too.
+#[track_caller]
+fn assert_reported(client: &mut RawClient, topic: &str, kind: &str, words: &str) {
+    eventually(words, || client.call(format!("PUT {topic} x")).contains(words));
+    eventually("the status names the cause", || {
+        let status = client.json("CLUSTER status");
+        let problems = status["problems"].as_array().expect("a list").iter();
+        let of_disk: Vec<_> =
+            problems.filter(|it| it["kind"] == "disk_full" || it["kind"] == "disk_unwritable").collect();
+        matches!(of_disk[..], [one] if one["kind"] == kind && one["text"].as_str().is_some_and(|it| it.contains(words)))
+    });
 }
 
 fn assert_rejected_without_metadata_change(client: &mut RawClient, topic: &str, rejection: &str) {

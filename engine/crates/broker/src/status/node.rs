@@ -12,6 +12,7 @@ use walrus_metadata::state::{Incarnation, State};
 use walrus_partitions::in_sync::own_leaders;
 use walrus_partitions::transactions::unstable;
 use walrus_raft::RaftMetrics;
+use walrus_store::StoreError;
 
 use super::Status;
 use super::groups::Ages;
@@ -40,6 +41,15 @@ impl Status {
             // The error may name the dead-letter topic, which the reader of the report may not be allowed to describe.
             failing.iter_mut().filter(|it| it.kind == RequestKind::Deliver).for_each(|it| it.error = None);
         }
+        let write_error = log.store().health().write_error();
+        let has_log_failed = broker.context.metadata.has_log_failed();
+        let disk_error = match &write_error {
+            Some(StoreError::DiskFull) => None,
+            Some(error) => Some(error.to_string()),
+            None => {
+                has_log_failed.then(|| "a write of the metadata has failed; the node's log has the cause".to_owned())
+            }
+        };
         NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             not_ready: not_ready(broker).map(str::to_owned),
@@ -52,8 +62,8 @@ impl Status {
             bytes_out: counters.bytes_out.load(Ordering::Relaxed),
             // The simulation keeps its files on a real file system, whose free space would make no two runs alike.
             free_bytes: if cfg!(feature = "sim") { 0 } else { log.store().free_bytes() },
-            disk_write_blocked: log.store().health().write_error().is_some()
-                || broker.context.metadata.has_log_failed(),
+            disk_write_blocked: write_error.is_some() || has_log_failed,
+            disk_error,
             stalled_ms: unstable.stalled_for.as_millis() as u64,
             damaged_coordinators: broker.transactions.damaged(),
             tiering_problem: self.tiering_metrics().problem,

@@ -31,7 +31,7 @@ pub(super) fn write(log: &Log, spec: SegmentSpec, batches: &Bytes) -> Result<Rep
     let is_full = log.store.total_bytes().is_some() && log.store.free_bytes() < headroom_bytes + batches.len() as u64;
     // Ignore `DiskFull`. The store reports it to producers while its reserve is still free, and compaction may use the
     // reserve.
-    let write_error = log.store.health().write_error().filter(|error| !matches!(error, StoreError::DiskFull));
+    let write_error = log.store.health().write_error().filter(|error| !error.is_lack_of_space());
     if let Some(error) = write_error.or(is_full.then_some(StoreError::DiskFull)) {
         return Err(error.into());
     }

@@ -158,7 +158,7 @@ impl Health {
     /// Like [`Health::write_error`], for the writes of one partition, which may still have the reserve.
     pub fn write_error_of(&self, id: PartitionId) -> Option<StoreError> {
         let has_reserve = || self.may_use_reserve(id) && !self.is_reserve_spent();
-        self.write_error().filter(|error| !(matches!(error, StoreError::DiskFull) && has_reserve()))
+        self.write_error().filter(|error| !(error.is_lack_of_space() && has_reserve()))
     }
 
     fn is_reserve_spent(&self) -> bool {
@@ -206,15 +206,13 @@ pub(crate) fn try_again(shared: &Shared) -> bool {
         return false;
     }
 
-    let refused = |error| {
-        StoreError::shortage(&error).unwrap_or_else(|| StoreError::io("testing whether the disk accepts writes", error))
-    };
+    let refused = |error| StoreError::of_write(shared.files.dir(), &error);
     if health.record_trial(run_trial(shared, TRIAL_BYTES, || space.available(shared)).map_err(refused)) {
         return true;
     }
 
     let has_reserve = health.is_reserve_spent()
-        && matches!(health.write_error(), Some(StoreError::DiskFull))
+        && health.write_error().is_some_and(|error| error.is_lack_of_space())
         && run_trial(shared, RESERVE_TRIAL_BYTES, || space.available_with_reserve(shared)).is_ok();
     if has_reserve {
         health.block.lock().is_reserve_spent = false;

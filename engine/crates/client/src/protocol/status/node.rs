@@ -36,6 +36,9 @@ pub struct NodeReport {
     pub free_bytes: u64,
     /// The disk rejects writes.
     pub disk_write_blocked: bool,
+    /// The cause of that and its remedy, unless the disk is simply full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_error: Option<String>,
     /// The longest time for which one transaction has held back a partition that the node leads.
     pub stalled_ms: u64,
     /// Number of transaction coordinators that have lost records.

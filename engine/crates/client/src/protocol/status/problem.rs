@@ -86,6 +86,8 @@ problem_kinds! {
     NodeNotReady = "node_not_ready", Warning, "runbooks.md#a-node-does-not-become-ready";
     /// Ends when the disk accepts writes.
     DiskFull = "disk_full", Warning, "runbooks.md#a-disk-is-full";
+    /// Ends when the disk accepts writes.
+    DiskUnwritable = "disk_unwritable", Warning, "runbooks.md#a-disk-rejects-writes";
     /// Ends when the files can be opened, or have been replaced.
     ReplicasUnreadable = "replicas_unreadable", Warning, "runbooks.md#a-disk-stalls-or-returns-errors";
     /// Ends when the certificate has been renewed.
@@ -152,7 +154,7 @@ impl ProblemKind {
             ProblemKind::NodeUnreachable => Some("unreachable"),
             ProblemKind::NodeNotReady => Some("not-ready"),
             ProblemKind::DiskFull => Some("disk-full"),
-            ProblemKind::ReplicasUnreadable => Some("disk-errors"),
+            ProblemKind::DiskUnwritable | ProblemKind::ReplicasUnreadable => Some("disk-errors"),
             _ => None,
         }
     }

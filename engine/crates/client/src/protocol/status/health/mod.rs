@@ -194,8 +194,10 @@ fn check_member(cluster: &ClusterReport, member: &Member, all: &mut Vec<Problem>
 
 fn check_report(id: NodeId, report: &NodeReport, all: &mut Vec<Problem>) {
     let mut add = |kind, text: &str| all.push(of_node(kind, id, text));
-    if report.disk_write_blocked {
-        add(ProblemKind::DiskFull, "cannot write to its disk; free some space");
+    if let Some(error) = &report.disk_error {
+        add(ProblemKind::DiskUnwritable, &format!("cannot store records: {error}"));
+    } else if report.disk_write_blocked {
+        add(ProblemKind::DiskFull, "has a full disk; grow it, or move other files off it");
     }
     if report.unreadable_replicas > 0 {
         add(ProblemKind::ReplicasUnreadable, "has unreadable replicas; check its log and its disk");

@@ -75,6 +75,7 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
         (Kind::NodeUnreachable, Degraded, cluster(|it| it.nodes[1].is_cut_off = true)),
         (Kind::NodeNotReady, Degraded, with_report(|it| it.not_ready = Some("it starts".into()))),
         (Kind::DiskFull, Degraded, with_report(|it| it.disk_write_blocked = true)),
+        (Kind::DiskUnwritable, Degraded, with_report(|it| it.disk_error = Some("it is read-only".into()))),
         (Kind::ReplicasUnreadable, Degraded, with_report(|it| it.unreadable_replicas = 1)),
         (Kind::CertificateExpired, Degraded, with_report(|it| it.expired_certificates.push("ca".into()))),
         (Kind::BucketUnusable, Degraded, with_report(|it| it.tiering_problem = Some("it is gone".into()))),
