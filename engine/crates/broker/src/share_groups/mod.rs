@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 use walrus_common::collections::CollectOrdered;
 use walrus_common::platform::clock::now_ms;
@@ -66,6 +66,8 @@ pub(crate) struct ShareGroups {
     unsettled: watch::Sender<()>,
     /// The node is about to stop, so its Kafka sessions acquire no further records.
     is_settling: AtomicBool,
+    /// Held during the read of a value that may take all the memory for replies, which is reserved only afterwards.
+    large_read: Mutex<()>,
 }
 
 impl ShareGroups {
@@ -75,6 +77,7 @@ impl ShareGroups {
             waiters: WeakTable::default(),
             unsettled: watch::Sender::default(),
             is_settling: AtomicBool::default(),
+            large_read: Mutex::default(),
         }
     }
 }

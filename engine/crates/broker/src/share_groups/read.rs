@@ -2,7 +2,8 @@
 //!
 //! The coordinator never sees the log, so some of them may have no record, and others may not fit in the response.
 //!
-//! *Invariant:* each locked offset below [`Found::end`] is either in [`Found::acquired`] with its record, or skipped.
+//! *Invariant:* each locked offset below [`Found::end`] is either in [`Found::acquired`] with its record, skipped, or
+//! [oversized](Found::oversized).
 
 use std::hash::DefaultHasher;
 use std::io;
@@ -21,7 +22,7 @@ use walrus_context::memory::decompression::DecoderPermit;
 use walrus_coordinators::groups::share::Acquired;
 use walrus_partitions::Log;
 use walrus_partitions::partition::Partition;
-use walrus_partitions::read::{Isolation, ReadError, ReadRequest, ReadResult, Reader};
+use walrus_partitions::read::{Isolation, ReadError, ReadRequest, ReadResult, Reader, Records};
 use walrus_partitions::rpc::transactions::Outcomes;
 
 use crate::Broker;
@@ -56,6 +57,8 @@ pub struct Found {
     pub error: Option<BrokerError>,
     /// Offsets without a record for the group. They may extend beyond the locked ones.
     pub(super) skipped: Vec<Range<Offset>>,
+    /// The last offset that was read, if its value is larger than this node can send.
+    pub(super) oversized: Option<Offset>,
     /// The locked offsets from here on have not been read.
     pub(super) end: Offset,
 }
@@ -155,8 +158,15 @@ struct Reading<'a> {
 
 impl Reading<'_> {
     async fn read_values(&mut self, request: ReadRequest) -> Result<(), BrokerError> {
-        let reply_bytes_max = self.broker.context.config.readable_bytes_max();
-        let records = self.broker.fetch(self.partition, ReadRequest { reply_bytes_max, ..request }).await?;
+        let records = match self.fetch_values(request).await {
+            Err(error) if error.kind == ErrorKind::MessageTooLarge => {
+                self.found.oversized = Some(request.offset);
+                self.found.end = request.offset + 1;
+                self.bytes_left = 0;
+                return Ok(());
+            }
+            fetched => fetched?,
+        };
         self.found.end = request.offset;
         self.skip_to(records.first_offset());
         // Use the values only if the read began at the requested offset. After skipping offsets, it may have returned
@@ -166,6 +176,19 @@ impl Reading<'_> {
             records.buffers().for_each(|values| self.push(values.clone()));
         }
         Ok(())
+    }
+
+    async fn fetch_values(&self, request: ReadRequest) -> Result<Records, BrokerError> {
+        let config = &self.broker.context.config;
+        let fetch = |reply_bytes_max| self.broker.fetch(self.partition, ReadRequest { reply_bytes_max, ..request });
+        match fetch(config.readable_bytes_max()).await {
+            // A compressed record can be far larger than its batch. It needs a response of its own.
+            Err(error) if error.kind == ErrorKind::Overloaded && self.found.bytes == 0 => {
+                let _alone = self.broker.share_groups.large_read.lock().await;
+                fetch(config.reply_bytes_max()).await
+            }
+            fetched => fetched,
+        }
     }
 
     async fn read_batches(&mut self, request: ReadRequest) -> Result<(), BrokerError> {

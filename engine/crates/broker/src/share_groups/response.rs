@@ -23,7 +23,7 @@ use crate::Broker;
 
 /// The reads of a step may take the lock duration divided by this. The rest of the time is left for the worker to
 /// process the records, or for the node to return the locks.
-const READ_SHARE_OF_LOCK: u32 = 4;
+pub(super) const READ_SHARE_OF_LOCK: u32 = 4;
 /// Upper bound on the time for the reads of a step, however long the locks last. If the node died while it held the
 /// locks, they would expire and count as a delivery although no client has seen the records.
 const READ_TIME_MAX: Duration = Duration::from_millis(500);

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Duration, Instant, sleep, sleep_until};
+use tokio::time::{Duration, Instant, sleep, sleep_until, timeout};
 use walrus_common::platform::random::random_u64;
 use walrus_common::records::RecordFormat;
 use walrus_common::types::PartitionId;
@@ -25,7 +25,7 @@ use walrus_partitions::partition::{Partition, Route};
 use super::bounds;
 use super::peers::{may_retry, retry_deadline, send_step};
 use super::read::{Found, Size};
-use super::response::{Exchange, Outcome, Response};
+use super::response::{Exchange, Outcome, READ_SHARE_OF_LOCK, Response};
 use super::stalls::{FAILED_READ_PAUSE, Stalls};
 use super::waiters::{Observed, POLL_INTERVAL, Waiters};
 use crate::{Broker, RETRY_INTERVAL};
@@ -38,6 +38,8 @@ const SKIP_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a member polls while the coordinator withholds records from it, because it holds a record on its last
 /// delivery or is about to get one.
 const WITHHELD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest time for which a session keeps the lock of a record that it cannot send.
+const PARK_DURATION_MAX: Duration = Duration::from_secs(10);
 /// An exchange that takes longer [is late](Exchange::is_late).
 const LATE_AFTER: Duration = Duration::from_millis(250);
 
@@ -71,6 +73,8 @@ pub struct ShareSession {
     unsettled: Option<watch::Receiver<()>>,
     /// Has a receiver for each task that returns locks.
     corrections: watch::Sender<()>,
+    /// Is dropped to end the waits of [`ShareSession::park`].
+    parking: watch::Sender<()>,
     /// The first partition that had records in the last response. The next response starts with the partition after it,
     /// so that no partition starves.
     last_served: PartitionId,
@@ -102,6 +106,7 @@ impl ShareSession {
             locked: BTreeSet::new(),
             unsettled: None,
             corrections: watch::Sender::default(),
+            parking: watch::Sender::default(),
             last_served: PartitionId(0),
             records_max: u64::MAX,
             stalls: Stalls::default(),
@@ -177,6 +182,7 @@ impl ShareSession {
             let is_partial = !corrections.is_empty();
             self.records_max = next_records_max(self.records_max, records, exchange.bytes(), max_bytes, is_partial);
             let correction = is_partial.then(|| self.correct(self.token.request, corrections, false));
+            self.park(&exchange);
             slow_read.into_iter().for_each(|read| self.stalls.on_slow_read(read));
             for Outcome { partition, found, .. } in exchange.outcomes.iter().filter(|it| it.found.bytes == 0) {
                 found.error.iter().for_each(|error| self.stalls.on_failed_read(partition.id, error.clone()));
@@ -216,6 +222,22 @@ impl ShareSession {
                 }
                 return Ok(Exchange { is_inconclusive: true, ..exchange });
             }
+        }
+    }
+
+    /// Returns the locks of the oversized records in the last step, but only after a while. If they were returned at
+    /// once, every step would lock them again, and none would reach the records behind them.
+    fn park(&self, exchange: &Exchange) {
+        for Outcome { partition, found, .. } in &exchange.outcomes {
+            let Some(sent_end) = found.oversized else { continue };
+            let partitions = vec![(partition.id, PartitionStep { sent_end, ..Default::default() })];
+            let returning = self.correction(self.token.request, partitions, false);
+            let duration = (exchange.lock_duration / READ_SHARE_OF_LOCK).min(PARK_DURATION_MAX);
+            let mut parking = self.parking.subscribe();
+            tokio::spawn(async move {
+                let _ = timeout(duration, parking.changed()).await;
+                returning.await
+            });
         }
     }
 
@@ -268,6 +290,7 @@ impl ShareSession {
     }
 
     fn release(&mut self) -> Option<JoinHandle<bool>> {
+        self.parking = watch::Sender::default();
         let partitions: Vec<_> = self.partitions.keys().map(|id| (*id, PartitionStep::default())).collect();
         let releasing = (!partitions.is_empty()).then(|| self.correct(self.last_completed + 1, partitions, true));
         self.partitions.clear();
@@ -348,6 +371,16 @@ impl ShareSession {
     /// Starts a task that returns the locks of the requests from `first` on. With `closes`, it also releases the
     /// session's other locks. The task yields true if it succeeds. If it fails, the locks expire.
     fn correct(&self, first: u64, partitions: Vec<(PartitionId, PartitionStep)>, closes: bool) -> JoinHandle<bool> {
+        tokio::spawn(self.correction(first, partitions, closes))
+    }
+
+    /// Returns the work of [`ShareSession::correct`]. A release waits for it, even if it has not started.
+    fn correction(
+        &self,
+        first: u64,
+        partitions: Vec<(PartitionId, PartitionStep)>,
+        closes: bool,
+    ) -> impl Future<Output = bool> + use<> {
         let waiters: Vec<_> = partitions.iter().map(|(id, _)| Arc::clone(&self.partitions[id])).collect();
         let token = Token { request: self.token.request + 1, ..self.token };
         let mut step = Step { token, returned: first..token.request, closes, partitions, ..self.empty_step() };
@@ -357,7 +390,7 @@ impl ShareSession {
         let corrections = self.corrections.clone();
         let correcting = (!closes).then(|| corrections.subscribe());
 
-        tokio::spawn(async move {
+        async move {
             let _running = (unsettled, correcting);
             if closes {
                 // Wait for the corrections in flight. If the release overtook one of them, it would count a delivery
@@ -379,7 +412,7 @@ impl ShareSession {
                     return false;
                 }
             }
-        })
+        }
     }
 
     fn empty_step(&self) -> Step {

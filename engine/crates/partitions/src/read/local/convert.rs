@@ -64,7 +64,9 @@ impl Records {
             PayloadError::TooLarge(bytes) => SourceError::TooLarge { bytes },
             PayloadError::Unreadable(error) => {
                 let text = format!("failed to decompress record {}: {error}", self.next_offset);
-                SourceError::Rejected(BrokerError::new(ErrorKind::Corrupt, text))
+                let is_too_large = error.kind() == std::io::ErrorKind::FileTooLarge;
+                let kind = if is_too_large { ErrorKind::MessageTooLarge } else { ErrorKind::Corrupt };
+                SourceError::Rejected(BrokerError::new(kind, text))
             }
         })?;
         if self.count > 0 && found.next - found.count > skip {

@@ -338,7 +338,7 @@ fn gather(
                 return Ok(());
             }
             if record.value_bytes > RECORD_BYTES_MAX {
-                return Err(io::Error::other("the record is larger than 128 MiB").into());
+                return Err(io::Error::new(io::ErrorKind::FileTooLarge, "the record is larger than 128 MiB").into());
             }
             if list_bytes > max_bytes.max(reserved_bytes) {
                 return Err(PayloadError::TooLarge(list_bytes));
