@@ -48,7 +48,7 @@ impl Client {
     }
 
     /// Acknowledges records of one partition that [`Client::take`] has returned, and returns once that is committed.
-    /// It applies to all of the offsets or to none. Offsets before the group's start offset are ignored.
+    /// It applies to all of the offsets or to none. Offsets that are already finished are ignored.
     ///
     /// # Errors
     /// Those of [`Client::call`], with the code `UnknownTopic`, or `InvalidRecordState` if this connection does not
@@ -56,7 +56,7 @@ impl Client {
     /// there are no offsets.
     ///
     /// After `TimedOut`, `Closed`, `Io` or the code `Timeout`, the outcome is unknown, and repeating the call is
-    /// harmless. A repeated `Accept` succeeds only if the records are finished afterwards. Any repeated call may
+    /// harmless. A repeated `Accept` succeeds if the first one took effect, also after a reconnect. Any other type may
     /// fail with `InvalidRecordState` because the first one took effect.
     pub fn ack(
         &mut self,

@@ -3,6 +3,7 @@
 mod admin;
 mod dead_letters;
 mod delivery;
+mod failing;
 mod kafkas_rules;
 
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use kafka_protocol::records::Compression;
 use serde_json::json;
 use walrus_client::{AckType, Client, ErrorCode};
 use walrus_testkit::eventually;
+use walrus_testkit::frames::batch;
 use walrus_testkit::text::frame;
 
 use super::lines::pipe;
@@ -72,15 +74,18 @@ fn an_ack_with_a_record_that_the_connection_does_not_hold_changes_nothing() {
 }
 
 #[test]
-fn a_new_connection_is_another_member_but_can_repeat_an_accept_before_the_start_offset() {
-    let broker = queue(&["a", "b", "c"]);
+fn a_new_connection_is_another_member_but_can_repeat_an_acknowledgement() {
+    let broker = queue(&["a", "b", "c", "d"]);
     let mut old = worker(&broker);
-    take(&mut old, 3, WAIT);
-    assert_eq!(ack(&mut old, AckType::Accept, &[0, 2]), Ok(()));
+    take(&mut old, 4, WAIT);
+    for _ in 0..2 {
+        assert_eq!(ack(&mut old, AckType::Accept, &[0, 2]), Ok(()));
+        assert_eq!(ack(&mut old, AckType::Reject, &[3]), Ok(()));
+    }
     drop(old);
     let mut new = worker(&broker);
-    assert_eq!(ack(&mut new, AckType::Accept, &[0]), Ok(()));
-    for offset in [1, 2] {
+    assert_eq!(ack(&mut new, AckType::Accept, &[0, 2]), Ok(()));
+    for offset in [1, 4] {
         assert_eq!(ack(&mut new, AckType::Accept, &[offset]), Err(Some(ErrorCode::InvalidRecordState)));
     }
     assert_eq!(take(&mut new, 2, Duration::from_secs(20)), [(1, 2)], "the lock must end before it expires");
@@ -118,6 +123,52 @@ fn records_that_do_not_fit_into_a_reply_keep_their_delivery_count() {
         let found: Vec<_> = records.iter().map(|it| (it.offset, it.delivery_count, it.value.len())).collect();
         assert_eq!(found, [(offset, 1, large.len())]);
     }
+}
+
+/// Starts a broker that can send 4 MiB at once, and queues a compressed record of `bytes` between two small ones.
+fn queue_with_compressed(bytes: usize) -> TestBroker {
+    let broker = TestBroker::start_with(|config| {
+        config.max_frame_bytes = 256 << 10;
+        config.budgets.request_memory_bytes = 1 << 20;
+    });
+    assert_eq!(broker.client().call("REGISTER t"), "OK");
+    let values = [vec![7], vec![7; bytes], vec![7]];
+    let produced = crate::kafka::client::Client::connect(&broker).produce("t", batch(&values, Compression::Gzip));
+    assert_eq!(produced.error_code, 0);
+    broker
+}
+
+#[test]
+fn a_record_that_exceeds_the_memory_for_replies_once_decompressed_is_delivered() {
+    let broker = queue_with_compressed(3 << 20);
+    let mut client = worker(&broker);
+    let mut found = Vec::new();
+    while found.len() < 3 {
+        let records = client.take("t", "g", 9, WAIT).expect("TAKE succeeds");
+        found.extend(records.iter().map(|it| (it.offset, it.delivery_count, it.value.len())));
+    }
+    found.sort_unstable();
+    assert_eq!(found, [(0, 1, 1), (1, 1, 3 << 20), (2, 1, 1)]);
+}
+
+#[test]
+fn a_record_that_the_node_cannot_send_blocks_no_other_and_keeps_its_deliveries() {
+    let broker = queue_with_compressed(5 << 20);
+    let mut client = worker(&broker);
+    for offset in [0, 2] {
+        assert_eq!(take(&mut client, 1, WAIT), [(offset, 1)]);
+        assert_eq!(ack(&mut client, AckType::Accept, &[offset]), Ok(()));
+    }
+    drop(client);
+    let described = || broker.client().json("SHARE-GROUP g")["partitions"][0].take();
+    eventually("the record is returned", || described()["unfinished"]["available"] == 1);
+
+    let mut client = worker(&broker);
+    let lock = eventually("the record is locked again", || {
+        assert_eq!(take(&mut client, 1, Duration::ZERO), []);
+        described()["locks"].get(0).cloned()
+    });
+    assert_eq!((&lock["first_offset"], &lock["delivery_count"]), (&json!(1), &json!(1)));
 }
 
 #[test]

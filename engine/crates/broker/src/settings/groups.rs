@@ -17,6 +17,8 @@ use crate::Broker;
 use crate::share_groups::explain;
 
 const DELAY_MS_MAX: i32 = DELAY_MAX.as_millis() as i32;
+/// How a group without a delivery limit reports it. Kafka has no such value, so it is the largest one.
+const UNLIMITED: &str = "2147483647";
 
 const fn of_group(key: Key, kind: Kind, effect: &'static str) -> Setting {
     setting(key.name, "", kind, key.default).effect(effect)
@@ -36,7 +38,7 @@ static SETTINGS: &[Setting] = &[
         },
     ),
     of_group(Key::MAY_RENEW, Kind::Boolean, "Whether a member may renew its locks."),
-    of_group(Key::DELIVERIES_MAX, Kind::Int(2, 10_000), "Maximum number of deliveries of a record.")
+    of_group(Key::DELIVERIES_MAX, Kind::Int(2, 10_000), "Deliveries after which a record counts as rejected.")
         .check(|value, node| within(value, 2..=node.groups.share_max_delivery_count_limit)),
     of_group(Key::BACKOFF, Kind::Int(0, DELAY_MS_MAX), "Delay before the second delivery. It doubles with each one.")
         .check(|_, node| {
@@ -92,7 +94,11 @@ pub fn describe(stored: &StoredSettings, config: &GroupConfig) -> Vec<Entry> {
     let describe = |setting: &Setting| {
         let value = |text: &str, source| Value { name: setting.name, text: text.to_owned(), source };
         let own = stored.values.get(setting.name).map(|text| value(text, Source::Group));
-        let default = defaults.values.get(setting.name).map_or(setting.default, String::as_str);
+        let default = if setting.name == Key::DELIVERIES_MAX.name && !stored.limits_deliveries(config) {
+            UNLIMITED
+        } else {
+            defaults.values.get(setting.name).map_or(setting.default, String::as_str)
+        };
         let synonyms: Vec<_> = own.into_iter().chain([value(default, Source::Default)]).collect();
         Entry {
             value: synonyms[0].clone(),

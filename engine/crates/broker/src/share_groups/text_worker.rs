@@ -10,7 +10,7 @@ use walrus_common::records::{RecordFormat, RecordIter};
 use walrus_common::types::{Offset, PartitionId, partition_name, split_partition};
 use walrus_context::budget::Reservation;
 use walrus_context::error::{BrokerError, ErrorKind};
-use walrus_coordinators::groups::share::{Ack, ShareHeartbeat, ShareMember};
+use walrus_coordinators::groups::share::{Ack, ShareHeartbeat, ShareMember, TEXT_CLIENT_ID};
 use walrus_coordinators::groups::{GroupError, JOIN_EPOCH, LEAVE_EPOCH, new_member_id};
 use walrus_coordinators::internal_topic::is_internal;
 use walrus_partitions::partition::Partition;
@@ -18,8 +18,6 @@ use walrus_partitions::partition::Partition;
 use super::peers::{Request, Response, ask_coordinator};
 use super::{Exchange, ShareSession, Wanted, explain};
 use crate::Broker;
-
-const CLIENT_ID: &str = "text";
 
 /// A record that `TAKE` has locked.
 pub struct Taken<'a> {
@@ -65,9 +63,9 @@ impl TextWorker {
         let owner = owner.map(str::to_owned);
         TextWorker {
             broker: Arc::clone(broker),
-            session: ShareSession::new(broker, group, &new_member_id(CLIENT_ID), RecordFormat::Plain),
+            session: ShareSession::new(broker, group, &new_member_id(TEXT_CLIENT_ID), RecordFormat::Plain),
             member: ShareMember {
-                client_id: CLIENT_ID.to_owned(),
+                client_id: TEXT_CLIENT_ID.to_owned(),
                 address,
                 owner,
                 is_text: true,
@@ -119,7 +117,7 @@ impl TextWorker {
     pub async fn acknowledge(&mut self, name: &str, acks: Vec<Ack>) -> Result<(), BrokerError> {
         let partition = self.broker.log.partition(name).await?;
         // Do not reject a worker merely because it has not joined. It holds no locks, but its client may be repeating
-        // an accept after a reconnect, which succeeds if the start offset has passed the record.
+        // an accept after a reconnect, which succeeds if the record is finished.
         if !self.has_joined() && !self.broker.may_have_share_groups().await.map_err(|error| explain(&error))? {
             return Err(BrokerError::new(ErrorKind::InvalidRecordState, "there is no such share group; TAKE first"));
         }

@@ -15,9 +15,10 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::Offset;
 
+use super::failing::{DELIVERIES_MAX, FAILURES_MIN, RECORDS_MAX, Verdicts, pause_after};
 use super::partition::{Cause, Change, MemberHash, Outcomes, RESERVED_RECORDS, RecordState, Run, SharePartition};
 use super::settings::Settings;
-use super::step::{Ack, AckError, AckType, Acquired, Token};
+use super::step::{Ack, AckError, AckType, Acquired, Step, Token};
 
 const ALL_OFFSETS: Range<Offset> = Offset(0)..Offset(u64::MAX);
 /// A new lock's `since` is set this far in the future, so that the lock cannot expire while it is being committed.
@@ -39,16 +40,25 @@ pub(super) struct Draft<'a> {
     next: Offset,
     runs: Vec<Run>,
     outcomes: Outcomes,
+    verdicts: Verdicts,
 }
 
 impl<'a> Draft<'a> {
     pub(super) fn new(base: &'a SharePartition, settings: &'a Settings, now: Instant) -> Self {
-        Draft { base, settings, now, next: base.next(), runs: base.runs().to_vec(), outcomes: Outcomes::default() }
+        Draft {
+            base,
+            settings,
+            now,
+            next: base.next(),
+            runs: base.runs().to_vec(),
+            outcomes: Outcomes::default(),
+            verdicts: Verdicts::default(),
+        }
     }
 
     /// Returns what must be stored, if anything has changed.
     pub(super) fn into_change(self) -> Option<Change> {
-        self.base.change_to(self.next, self.runs, self.outcomes)
+        self.base.change_to(self.next, self.runs, self.outcomes, self.verdicts)
     }
 
     /// Undoes the locks that these requests of a session took from the offset `from` on.
@@ -62,7 +72,7 @@ impl<'a> Draft<'a> {
             // Backdate `since`, so that the record is available at once. Its backoff had already passed when the lock
             // was taken.
             let since = now.checked_sub(settings.backoff_after(deliveries)).unwrap_or(now);
-            Some(Run { state: RecordState::Available, deliveries, since, ..run })
+            Some(Run { state: RecordState::Available, deliveries, since, has_just_failed: false, ..run })
         });
     }
 
@@ -79,15 +89,17 @@ impl<'a> Draft<'a> {
         let Draft { now, settings, .. } = *self;
         let has_expired =
             |run: &Run| matches!(run.state, RecordState::Locked(..)) && run.since + settings.lock_duration <= now;
-        self.outcomes.expired += self.set_state(ALL_OFFSETS, has_expired, RecordState::Available);
+        self.outcomes.expired += self.fail(ALL_OFFSETS, has_expired);
     }
 
     /// Applies all acknowledgements or none. As in Kafka, those before the start offset have no effect, and those of
-    /// other finished offsets fail.
+    /// other finished offsets fail. A text client may repeat any of them.
     ///
-    /// If the step `is_retry`, its first attempt may already have finished, released or rejected the records. Doing
+    /// If the step is a retry, its first attempt may already have finished, released or rejected the records. Doing
     /// so again is then not an error.
-    pub(super) fn acknowledge(&mut self, member: MemberHash, acks: &[Ack], is_retry: bool) -> Result<(), AckError> {
+    pub(super) fn acknowledge(&mut self, member: MemberHash, step: &Step, acks: &[Ack]) -> Result<(), AckError> {
+        let is_retry = !step.returned.is_empty();
+        let ignores_finished = is_retry || step.is_of_text_client();
         let is_held = |run: &Run| matches!(run.state, RecordState::Locked(holder, _) if holder == member);
         for Ack { offsets, kind } in acks {
             let may_be_done = is_retry && matches!(kind, AckType::Release | AckType::Reject);
@@ -95,7 +107,7 @@ impl<'a> Draft<'a> {
             if let Some(first) = foreign.map(|run| run.first).or((offsets.end > self.next).then_some(self.next)) {
                 return Err(AckError::NotHeld(first.max(offsets.start)));
             }
-            if !is_retry && let Some(finished) = self.first_finished(offsets) {
+            if !ignores_finished && let Some(finished) = self.first_finished(offsets) {
                 return Err(AckError::NotHeld(finished));
             }
             if *kind == AckType::Renew && !self.settings.may_renew {
@@ -104,9 +116,12 @@ impl<'a> Draft<'a> {
         }
         let since = self.now;
         for Ack { offsets, kind } in acks.iter().cloned() {
+            if matches!(kind, AckType::Accept | AckType::Reject) {
+                self.verdicts.finished += self.count_failing(&offsets, is_held);
+            }
             match kind {
                 AckType::Accept => self.outcomes.accepted += self.update(offsets, is_held, |_| None),
-                AckType::Release => self.outcomes.released += self.set_state(offsets, is_held, RecordState::Available),
+                AckType::Release => self.outcomes.released += self.fail(offsets, is_held),
                 AckType::Reject => {
                     self.outcomes.rejected += self.set_state(offsets, is_held, RecordState::Dead(Cause::Rejected));
                 }
@@ -122,7 +137,7 @@ impl<'a> Draft<'a> {
         if injected_bugs::is_on(Bug::CloseIgnoresToken) {
             self.set_state(ALL_OFFSETS, |run| matches!(run.state, RecordState::Locked(..)), RecordState::Available);
         }
-        self.outcomes.released += self.set_state(ALL_OFFSETS, |run| is_locked_by(run, session), RecordState::Available);
+        self.outcomes.released += self.fail(ALL_OFFSETS, |run| is_locked_by(run, session));
     }
 
     pub(super) fn has_locks_of(&self, session: u64) -> bool {
@@ -132,9 +147,14 @@ impl<'a> Draft<'a> {
     /// Marks the available records that have used up their deliveries as dead. If the group has no dead-letter topic,
     /// also finishes all dead records.
     pub(super) fn retire(&mut self) {
-        let limit = self.settings.deliveries_max;
-        let is_exhausted = |run: &Run| run.state == RecordState::Available && run.deliveries >= limit;
-        self.outcomes.exhausted += self.set_state(ALL_OFFSETS, is_exhausted, RecordState::Dead(Cause::Exhausted));
+        let exhausted = RecordState::Dead(Cause::Exhausted);
+        if let Some(limit) = self.settings.deliveries_max {
+            let is_exhausted = |run: &Run| run.state == RecordState::Available && run.deliveries >= limit;
+            self.outcomes.exhausted += self.set_state(ALL_OFFSETS, is_exhausted, exhausted);
+        } else {
+            // The limit has gone with the dead-letter topic, and no worker has rejected these records.
+            self.set_state(ALL_OFFSETS, |run| run.state == exhausted, RecordState::Available);
+        }
         if !self.settings.has_dead_letter_topic {
             self.finish_dead(ALL_OFFSETS);
         }
@@ -153,22 +173,36 @@ impl<'a> Draft<'a> {
         (self.base.runs().iter().filter(is_held).count(), self.runs.iter().filter(is_held).count())
     }
 
-    /// Returns the first offset below `end` that is due for its last delivery. Call [`Draft::retire`] first.
-    pub(super) fn due_last_delivery(&self, end: Offset) -> Option<Offset> {
-        self.due_runs(end).find(|run| self.is_before_last_delivery(run)).map(|run| run.first)
+    /// Iterates over the records below `end` that are due, and must not come with others: last deliveries, or failing
+    /// records if there is no limit. Call [`Draft::retire`] first.
+    pub(super) fn due_apart(&self, end: Offset) -> impl Iterator<Item = Run> {
+        let end = if self.places_apart() > 0 { end } else { Offset(0) };
+        self.due_runs(end).filter(|run| self.is_kept_apart(run))
     }
 
-    /// Locks an offset that [`Draft::due_last_delivery`] has returned.
-    pub(super) fn acquire_last_delivery(&mut self, member: MemberHash, token: Token, offset: Offset) -> Acquired {
-        let state = RecordState::Locked(member, token);
-        let since = self.now + START_DELAY_MAX;
-        let deliveries = self.settings.deliveries_max;
-        self.update(offset..offset + 1, |_| true, |run| Some(Run { deliveries, state, since, ..run }));
-        Acquired { offsets: offset..offset + 1, deliveries }
+    /// Locks up to `count` of the records that [`Draft::due_apart`] has returned: those of `first`, and then later
+    /// ones with the same delivery count.
+    pub(super) fn acquire_apart(
+        &mut self,
+        member: MemberHash,
+        token: Token,
+        first: Run,
+        end: Offset,
+        count: u64,
+    ) -> Vec<Acquired> {
+        let alike = self.due_apart(end).filter(|run| run.first >= first.first && run.deliveries == first.deliveries);
+        let acquired = redeliveries(alike, &mut count.min(self.places_apart()));
+        self.lock(&acquired, RecordState::Locked(member, token));
+        acquired
     }
 
-    /// Locks offsets below `end`: first those that wait for a redelivery, then new ones. It passes over last
-    /// deliveries. Call [`Draft::retire`] first.
+    /// Returns true if [`Draft::acquire`] would lock an offset.
+    pub(super) fn has_others(&self, end: Offset, growth: u64) -> bool {
+        self.new_offsets(end, growth) > 0 || self.due_runs(end).any(|run| !self.is_kept_apart(&run))
+    }
+
+    /// Locks offsets below `end`: first those that wait for a redelivery, then new ones. It passes over those that are
+    /// [kept apart](Draft::due_apart). Call [`Draft::retire`] first.
     pub(super) fn acquire(
         &mut self,
         member: MemberHash,
@@ -177,24 +211,17 @@ impl<'a> Draft<'a> {
         allowance: &mut Allowance,
     ) -> Vec<Acquired> {
         let state = RecordState::Locked(member, token);
-        let since = self.now + START_DELAY_MAX;
-        let mut acquired = Vec::new();
-        for run in self.due_runs(end).filter(|run| !self.is_before_last_delivery(run)) {
-            let count = run.count().min(allowance.records);
-            if count > 0 {
-                Acquired { offsets: run.first..run.first + count, deliveries: run.deliveries + 1 }
-                    .append_to(&mut acquired);
-                allowance.records -= count;
-            }
-        }
-        for Acquired { offsets, deliveries } in acquired.iter().cloned() {
-            self.update(offsets, |_| true, |run| Some(Run { deliveries, state, since, ..run }));
-        }
+        let due = self.due_runs(end).filter(|run| !self.is_kept_apart(run));
+        let mut acquired = redeliveries(due, &mut allowance.records);
+        self.lock(&acquired, state);
+
         let count = self.new_offsets(end, allowance.growth).min(allowance.records);
         if count > 0 {
             allowance.growth -= count.saturating_sub(self.already_charged());
             allowance.records -= count;
-            let run = Run { first: self.next, end: self.next + count, deliveries: 1, state, since };
+            let since = self.now + START_DELAY_MAX;
+            let run =
+                Run { first: self.next, end: self.next + count, deliveries: 1, state, since, has_just_failed: false };
             Acquired { offsets: run.offsets(), deliveries: 1 }.append_to(&mut acquired);
             self.next = run.end;
             self.runs.push(run);
@@ -230,13 +257,39 @@ impl<'a> Draft<'a> {
         (next < offsets.end).then_some(next)
     }
 
-    fn is_before_last_delivery(&self, run: &Run) -> bool {
-        run.deliveries + 1 == self.settings.deliveries_max && self.settings.isolates_last_delivery()
+    fn is_kept_apart(&self, run: &Run) -> bool {
+        self.is_set_aside(run) || self.settings.isolated_last_delivery() == Some(run.deliveries + 1)
+    }
+
+    /// Returns true if the records are failing, and wait for their next delivery.
+    fn is_set_aside(&self, run: &Run) -> bool {
+        self.settings.deliveries_max.is_none() && run.state == RecordState::Available && run.deliveries >= FAILURES_MIN
+    }
+
+    /// Returns how many records [`Draft::acquire_apart`] may lock. A failing one needs a place, and the others have one.
+    fn places_apart(&self) -> u64 {
+        if self.settings.deliveries_max.is_some() { 1 } else { self.free_places() }
+    }
+
+    /// Returns how many further records `share.partition.max.record.locks` allows.
+    fn free_places(&self) -> u64 {
+        let counted = if self.settings.has_extensions {
+            self.runs.iter().filter(|run| !self.is_set_aside(run)).map(Run::count).sum()
+        } else {
+            // Kafka also counts the finished records after the start offset, so one held record stops its partition.
+            self.next - self.start_offset()
+        };
+        self.settings.unfinished_max.saturating_sub(counted)
+    }
+
+    fn backoff(&self, run: &Run) -> Duration {
+        let backoff = self.settings.backoff_after(run.deliveries);
+        if run.has_just_failed && self.is_set_aside(run) { backoff.max(pause_after(run.deliveries)) } else { backoff }
     }
 
     fn deadline(&self, run: &Run) -> Option<Instant> {
         match run.state {
-            RecordState::Available => Some(run.since + self.settings.backoff_after(run.deliveries)),
+            RecordState::Available => Some(run.since + self.backoff(run)),
             RecordState::Locked(..) => Some(run.since + self.settings.lock_duration),
             RecordState::Dead(_) => None,
         }
@@ -251,9 +304,7 @@ impl<'a> Draft<'a> {
 
     /// Returns how many offsets from `next` on the limits allow.
     fn new_offsets(&self, end: Offset, growth: u64) -> u64 {
-        // Kafka also counts the finished records after the start offset, so one held record stops its partition.
-        let counted = if self.settings.has_extensions { self.unfinished() } else { self.next - self.start_offset() };
-        let below_limit = self.settings.unfinished_max.saturating_sub(counted);
+        let below_limit = self.free_places().min(RECORDS_MAX.saturating_sub(self.unfinished()));
         end.since(self.next).min(below_limit).min(self.already_charged() + growth)
     }
 
@@ -270,6 +321,28 @@ impl<'a> Draft<'a> {
     fn overlapping(&self, offsets: &Range<Offset>) -> Range<usize> {
         let first = self.runs.partition_point(|run| run.end <= offsets.start);
         if offsets.is_empty() { first..first } else { first..self.runs.partition_point(|run| run.first < offsets.end) }
+    }
+
+    /// Returns the number of selected records within `offsets` that were failing when they were locked.
+    fn count_failing(&self, offsets: &Range<Offset>, selects: impl Fn(&Run) -> bool) -> u64 {
+        let runs = self.runs[self.overlapping(offsets)].iter();
+        let failing = runs.filter(|run| run.deliveries > FAILURES_MIN && selects(run));
+        failing.map(|run| run.end.min(offsets.end) - run.first.max(offsets.start)).sum()
+    }
+
+    /// Ends the selected locks as failed deliveries, and returns their number.
+    fn fail(&mut self, offsets: Range<Offset>, selects: impl Fn(&Run) -> bool) -> u64 {
+        self.verdicts.has_failed |= self.count_failing(&offsets, &selects) > 0;
+        let since = self.now;
+        let state = RecordState::Available;
+        self.update(offsets, selects, |run| Some(Run { state, since, has_just_failed: true, ..run }))
+    }
+
+    fn lock(&mut self, acquired: &[Acquired], state: RecordState) {
+        let since = self.now + START_DELAY_MAX;
+        for Acquired { offsets, deliveries } in acquired.iter().cloned() {
+            self.update(offsets, |_| true, |run| Some(Run { deliveries, state, since, ..run }));
+        }
     }
 
     fn set_state(&mut self, offsets: Range<Offset>, selects: impl Fn(&Run) -> bool, state: RecordState) -> u64 {
@@ -305,6 +378,21 @@ impl<'a> Draft<'a> {
         self.runs.splice(indexes, updated);
         count
     }
+}
+
+/// Returns the next deliveries of the first records in `due`, and subtracts their number from `allowed`.
+fn redeliveries(due: impl Iterator<Item = Run>, allowed: &mut u64) -> Vec<Acquired> {
+    let mut acquired = Vec::new();
+    for run in due {
+        if *allowed == 0 {
+            break;
+        }
+        let count = run.count().min(*allowed);
+        let deliveries = (run.deliveries + 1).min(DELIVERIES_MAX);
+        Acquired { offsets: run.first..run.first + count, deliveries }.append_to(&mut acquired);
+        *allowed -= count;
+    }
+    acquired
 }
 
 fn is_locked_by(run: &Run, session: u64) -> bool {

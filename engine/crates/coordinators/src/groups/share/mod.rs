@@ -7,6 +7,7 @@
 
 mod description;
 mod draft;
+mod failing;
 mod last_delivery;
 mod membership;
 mod partition;
@@ -32,6 +33,8 @@ use walrus_metadata::state::State as Metadata;
 
 pub use self::description::{ShareDescription, ShareMemberDescription, SharePartitionDescription};
 use self::draft::Draft;
+pub use self::failing::LastingFailures;
+use self::failing::Pacing;
 use self::last_delivery::{Holdings, Turn};
 use self::membership::Member;
 pub use self::membership::{ShareHeartbeat, ShareMember, Unstarted};
@@ -41,7 +44,9 @@ pub use self::partition::{Cause, Outcomes};
 pub use self::requests::{Configure, DeadRecords};
 use self::settings::Settings;
 pub use self::settings::{Author, DELAY_MAX, Key, Start, StoredSettings};
-pub use self::step::{Ack, AckError, AckType, Acquired, Bounds, PartitionReply, PartitionStep, Step, StepReply, Token};
+pub use self::step::{
+    Ack, AckError, AckType, Acquired, Bounds, PartitionReply, PartitionStep, Step, StepReply, TEXT_CLIENT_ID, Token,
+};
 use super::GroupError;
 
 /// Memory charged for a group and its settings.
@@ -71,11 +76,19 @@ pub(super) struct Resources {
     dead: BTreeSet<(String, PartitionId)>,
     /// Notified when `dead` grows.
     has_dead: Arc<Notify>,
+    /// The share partitions that have records which keep failing, by group.
+    failing: BTreeSet<(String, PartitionId)>,
 }
 
 impl Resources {
     pub(super) fn new(config: &GroupConfig, bytes_max: usize, has_dead: Arc<Notify>) -> Self {
-        Resources { config: config.clone(), budget: Arc::new(Budget::new(bytes_max)), dead: BTreeSet::new(), has_dead }
+        Resources {
+            config: config.clone(),
+            budget: Arc::new(Budget::new(bytes_max)),
+            dead: BTreeSet::new(),
+            has_dead,
+            failing: BTreeSet::new(),
+        }
     }
 
     pub(super) fn budget(&self) -> &Arc<Budget> {
@@ -84,6 +97,7 @@ impl Resources {
 
     pub(super) fn forget_group(&mut self, name: &str) {
         self.dead.retain(|(group, _)| group != name);
+        self.failing.retain(|(group, _)| group != name);
     }
 }
 
@@ -102,6 +116,7 @@ pub(super) struct ShareGroup {
     /// Counts the locks in `partitions`.
     holdings: Holdings,
     turn: Turn,
+    pacing: Pacing,
     /// The sum of [`SharePartition::bytes`].
     partition_bytes: usize,
     /// The reservation for [`ShareGroup::bytes`]. `None` until the first event.
@@ -135,12 +150,20 @@ impl ShareGroup {
             ShareEvent::Partition(id, change) => {
                 self.partition_bytes -= self.partitions.get(&id).map_or(0, SharePartition::bytes);
                 match change {
-                    Some(change) => self.partitions.entry(id).or_default().apply(change, &mut self.holdings),
+                    Some(change) => {
+                        self.pacing.record(change.verdicts);
+                        self.partitions.entry(id).or_default().apply(change, &mut self.holdings);
+                    }
                     None => self.partitions.remove(&id).unwrap_or_default().clear(&mut self.holdings),
                 }
                 let partition = self.partitions.get(&id);
                 self.partition_bytes += partition.map_or(0, SharePartition::bytes);
                 let key = (name.to_owned(), id);
+                if partition.is_some_and(SharePartition::has_lasting_failures) {
+                    resources.failing.insert(key.clone());
+                } else {
+                    resources.failing.remove(&key);
+                }
                 if !partition.is_some_and(SharePartition::has_dead_records) {
                     resources.dead.remove(&key);
                 } else if resources.dead.insert(key) {
@@ -258,6 +281,7 @@ impl ShareGroup {
         for (id, partition) in &self.partitions {
             partition.check();
             assert_eq!(partition.has_dead_records(), resources.dead.contains(&(name.to_owned(), *id)));
+            assert_eq!(partition.has_lasting_failures(), resources.failing.contains(&(name.to_owned(), *id)));
         }
         let mut holdings = Holdings::default();
         self.partitions.values().flat_map(SharePartition::runs).for_each(|run| holdings.add(run));

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::Offset;
 
+use super::failing::{LASTING_FAILURES, Verdicts};
 use super::last_delivery::Holdings;
 use super::step::Token;
 
@@ -71,6 +72,10 @@ pub(super) struct Run {
     /// lock that is not committed yet, it is in the future; see [`SharePartition::start_locks`].
     #[serde(skip, default = "Instant::now")]
     pub(super) since: Instant,
+    /// For an available record, `since` is the time at which its delivery failed. That is not so after a return or a
+    /// replay. A failing record then has no pause, which would never end if the coordinator kept moving.
+    #[serde(skip)]
+    pub(super) has_just_failed: bool,
 }
 
 impl Run {
@@ -80,6 +85,15 @@ impl Run {
 
     pub(super) fn count(&self) -> u64 {
         self.end - self.first
+    }
+
+    /// Returns true if the records have had [`LASTING_FAILURES`], and are still being delivered.
+    pub(super) fn keeps_failing(&self) -> bool {
+        match self.state {
+            RecordState::Available => self.deliveries >= LASTING_FAILURES,
+            RecordState::Locked(..) => self.deliveries > LASTING_FAILURES,
+            RecordState::Dead(_) => false,
+        }
     }
 }
 
@@ -121,6 +135,8 @@ pub(in crate::groups) struct Change {
     added: Vec<Run>,
     #[serde(skip)]
     outcomes: Outcomes,
+    #[serde(skip)]
+    pub(super) verdicts: Verdicts,
 }
 
 impl Change {
@@ -130,7 +146,8 @@ impl Change {
     }
 
     fn snapshot(next: Offset, runs: Vec<Run>) -> Self {
-        Change { start: start_offset(&runs, next), next, removed: None, added: runs, outcomes: Outcomes::default() }
+        let start = start_offset(&runs, next);
+        Change { start, next, removed: None, added: runs, outcomes: Outcomes::default(), verdicts: Verdicts::default() }
     }
 }
 
@@ -187,6 +204,10 @@ impl SharePartition {
         self.runs.iter().any(|run| matches!(run.state, RecordState::Dead(_)))
     }
 
+    pub(super) fn has_lasting_failures(&self) -> bool {
+        self.runs.iter().any(Run::keeps_failing)
+    }
+
     /// Returns the memory that is charged.
     pub(super) fn bytes(&self) -> usize {
         PARTITION_BYTES + RECORD_BYTES * self.unfinished.max(RESERVED_RECORDS) as usize
@@ -204,16 +225,22 @@ impl SharePartition {
     }
 
     /// Returns the change that leads to this `next` and these runs, or `None` if the partition has them.
-    pub(super) fn change_to(&self, next: Offset, runs: Vec<Run>, outcomes: Outcomes) -> Option<Change> {
+    pub(super) fn change_to(
+        &self,
+        next: Offset,
+        runs: Vec<Run>,
+        outcomes: Outcomes,
+        verdicts: Verdicts,
+    ) -> Option<Change> {
         if next == self.next && runs == self.runs {
             return None;
         }
         if !self.is_complete {
-            return Some(Change { outcomes, ..Change::snapshot(next, runs) });
+            return Some(Change { outcomes, verdicts, ..Change::snapshot(next, runs) });
         }
         let removed = Some(difference(&self.runs, &runs).map(|run| run.first).collect());
         let added = difference(&runs, &self.runs).copied().collect();
-        Some(Change { start: start_offset(&runs, next), next, removed, added, outcomes })
+        Some(Change { start: start_offset(&runs, next), next, removed, added, outcomes, verdicts })
     }
 
     /// Applies a change, and updates the group's `holdings`.

@@ -16,7 +16,9 @@ use walrus_store::Fsync;
 use super::draft::Draft;
 use super::partition::{Cause, Change, RecordState};
 use super::settings::{Author, Key, Settings, StoredSettings};
-use super::{Acquired, ShareDescription, ShareEvent, ShareGroup, ShareHeartbeat, Step, StepReply, Unstarted};
+use super::{
+    Acquired, LastingFailures, ShareDescription, ShareEvent, ShareGroup, ShareHeartbeat, Step, StepReply, Unstarted,
+};
 use crate::groups::owners::with_owner;
 use crate::groups::records::Event;
 use crate::groups::state::State;
@@ -361,6 +363,18 @@ impl Coordinators {
             .filter_map(|it| it.state.peek(|state| state.share_resources.dead.clone()))
             .flatten()
             .collect()
+    }
+
+    /// Returns the records that keep failing in this node's coordinators. Those of one group are adjacent.
+    pub fn lasting_failures(&self) -> Vec<LastingFailures> {
+        let mut all = Vec::new();
+        for coordinator in self.here() {
+            coordinator.state.peek(|state| {
+                let failing = state.share_resources.failing.iter();
+                all.extend(failing.filter_map(|(name, id)| state.share(name)?.lasting_failures(name, *id)));
+            });
+        }
+        all
     }
 
     /// Waits until a share partition has got its first dead record since the last call. Only one task may call it.

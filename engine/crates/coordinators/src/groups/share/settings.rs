@@ -69,6 +69,14 @@ impl StoredSettings {
         self
     }
 
+    /// Returns true if a record is given up after `share.delivery.count.limit` deliveries. The default limit applies
+    /// only if a dead-letter topic keeps the record, or under Kafka's rules.
+    pub fn limits_deliveries(&self, config: &GroupConfig) -> bool {
+        self.values.contains_key(Key::DELIVERIES_MAX.name)
+            || !self.get(Key::DEAD_LETTER_TOPIC).is_empty()
+            || !config.has_extensions
+    }
+
     fn parsed<T: FromStr>(&self, key: Key) -> T {
         self.get(key).parse().or_else(|_| key.default.parse()).ok().expect("the default is valid")
     }
@@ -115,7 +123,8 @@ fn iso_duration(text: &str) -> Option<Duration> {
 #[allow(clippy::struct_excessive_bools, reason = "they are independent settings")]
 pub(super) struct Settings {
     pub(super) lock_duration: Duration,
-    pub(super) deliveries_max: u16,
+    /// `None` if there is no limit. See [`failing`](super::failing).
+    pub(super) deliveries_max: Option<u16>,
     pub(super) unfinished_max: u64,
     pub(super) start: Start,
     pub(super) reads_committed: bool,
@@ -128,9 +137,10 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Returns true if a record's last delivery comes alone. As in Kafka, that needs a limit of three or more.
-    pub(super) fn isolates_last_delivery(&self) -> bool {
-        self.deliveries_max > 2
+    /// Returns the count of a record's last delivery, if that comes alone. As in Kafka, it needs a limit of three or
+    /// more.
+    pub(super) fn isolated_last_delivery(&self) -> Option<u16> {
+        self.deliveries_max.filter(|limit| *limit > 2)
     }
 
     pub(super) fn of(stored: &StoredSettings, config: &GroupConfig) -> Self {
@@ -138,7 +148,7 @@ impl Settings {
         let duration = |key| Duration::from_millis(stored.parsed(key));
         Settings {
             lock_duration: duration(Key::LOCK_DURATION),
-            deliveries_max: stored.parsed(Key::DELIVERIES_MAX),
+            deliveries_max: stored.limits_deliveries(config).then(|| stored.parsed(Key::DELIVERIES_MAX)),
             unfinished_max: stored.parsed(Key::UNFINISHED_MAX),
             start: stored.parsed(Key::START),
             reads_committed: stored.get(Key::ISOLATION) == "read_committed",

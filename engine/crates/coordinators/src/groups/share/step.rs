@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use walrus_common::level::is_default;
 use walrus_common::types::{Offset, PartitionId};
 
+/// The client id of the members that are connections of the text protocol.
+pub const TEXT_CLIENT_ID: &str = "text";
+
 /// Identifies the step that took a lock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -80,6 +83,16 @@ pub struct Step {
     pub max_records: u64,
     /// No partition may occur twice.
     pub partitions: Vec<(PartitionId, PartitionStep)>,
+}
+
+impl Step {
+    /// Returns true if a node has made the member's id for a text client. Only the id tells, because a connection that
+    /// repeats an acknowledgement need not have joined the group.
+    pub(super) fn is_of_text_client(&self) -> bool {
+        self.member
+            .rsplit_once('-')
+            .is_some_and(|(client_id, random)| client_id == TEXT_CLIENT_ID && random.len() == 16)
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

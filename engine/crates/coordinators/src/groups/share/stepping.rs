@@ -5,8 +5,9 @@ use tokio::time::Instant;
 use walrus_common::types::{Offset, PartitionId};
 
 use super::draft::{Allowance, Draft};
+use super::failing::{FAILURES_MIN, Pacing};
 use super::last_delivery::Holdings;
-use super::partition::{MemberHash, RECORD_BYTES};
+use super::partition::{MemberHash, RECORD_BYTES, Run};
 use super::{AckError, PartitionReply, PartitionStep, ShareEvent, ShareGroup, Step, StepReply};
 
 /// A partition of a step, after its acknowledgements.
@@ -24,8 +25,9 @@ struct Settled<'a> {
 #[derive(Clone, Copy)]
 enum Grant {
     Nothing,
-    LastDelivery(PartitionId, Offset),
-    /// Any records but last deliveries.
+    /// A last delivery, or failing records from this run on.
+    Apart(PartitionId, Run),
+    /// Any records but those.
     Others,
 }
 
@@ -48,15 +50,21 @@ impl ShareGroup {
         };
         let settled: Vec<_> = step.partitions.iter().map(settle).collect();
         let holds = |deliveries| holds(&self.holdings, &settled, member, deliveries);
-        let holds_last_delivery = || settings.isolates_last_delivery() && holds(settings.deliveries_max);
+        let holds_last_delivery = || settings.isolated_last_delivery().is_some_and(holds);
         let grant = if !is_member || step.max_records == 0 || holds_last_delivery() {
             Grant::Nothing
+        } else if settings.deliveries_max.is_none() {
+            if holds(FAILURES_MIN + 1) {
+                Grant::Others
+            } else {
+                grant_without_limit(&mut self.pacing, &settled, allowance.growth, now)
+            }
         } else {
             let last = due_last_delivery(&settled, self.turn.is_of(member, now), allowance.growth);
             match last {
-                Some((id, offset)) if !holds(0) => {
+                Some((id, run)) if !holds(0) => {
                     self.turn.end();
-                    Grant::LastDelivery(id, offset)
+                    Grant::Apart(id, run)
                 }
                 _ => {
                     if last.is_some() {
@@ -72,8 +80,8 @@ impl ShareGroup {
             let Some(mut draft) = draft else { return PartitionReply { ack_error, ..PartitionReply::default() } };
             let acquired = match grant {
                 Grant::Others if acquires => draft.acquire(member, step.token, end, &mut allowance),
-                Grant::LastDelivery(chosen, offset) if chosen == id => {
-                    vec![draft.acquire_last_delivery(member, step.token, offset)]
+                Grant::Apart(chosen, run) if chosen == id => {
+                    draft.acquire_apart(member, step.token, run, end, step.max_records.min(self.pacing.records_max()))
                 }
                 _ => Vec::new(),
             };
@@ -88,6 +96,10 @@ impl ShareGroup {
             reply
         });
         let partitions = replies.collect();
+        if allowance.records < step.max_records {
+            self.pacing.on_other_records(now);
+        }
+
         let lock_duration = settings.lock_duration;
         (events, StepReply { is_member, lock_duration, reads_committed: settings.reads_committed, partitions })
     }
@@ -109,7 +121,7 @@ fn settle(draft: &mut Draft<'_>, step: &Step, asked: &PartitionStep, member: Mem
     let deleted = asked.bounds.map(|bounds| Offset(0)..bounds.log_start);
     asked.skipped.iter().cloned().chain(deleted).for_each(|offsets| draft.skip(offsets));
     draft.expire();
-    let ack_error = draft.acknowledge(member, &asked.acks, !step.returned.is_empty()).err();
+    let ack_error = draft.acknowledge(member, step, &asked.acks).err();
     if step.closes {
         draft.close(step.token.session);
     }
@@ -127,12 +139,25 @@ fn holds(holdings: &Holdings, settled: &[Settled<'_>], member: MemberHash, deliv
     }
 }
 
+/// Chooses between the failing records and the others.
+fn grant_without_limit(pacing: &mut Pacing, settled: &[Settled<'_>], growth: u64, now: Instant) -> Grant {
+    if pacing.yields(now) && acquiring(settled).any(|(it, draft)| draft.has_others(it.end, growth)) {
+        return Grant::Others;
+    }
+    let due = acquiring(settled).flat_map(|(it, draft)| draft.due_apart(it.end).map(|run| (it.id, run)));
+    pacing.choose(due).map_or(Grant::Others, |(id, run)| Grant::Apart(id, run))
+}
+
+/// Iterates over the started partitions of which the member wants records.
+fn acquiring<'a>(settled: &'a [Settled<'a>]) -> impl Iterator<Item = (&'a Settled<'a>, &'a Draft<'a>)> {
+    settled.iter().filter(|it| it.acquires).filter_map(|it| Some((it, it.draft.as_ref()?)))
+}
+
 /// Returns a record that is due for its last delivery. Unless the member `has_turn`, only the first partition with
 /// available records is considered. Nodes rotate the order of the partitions, so a last delivery that cannot be read is
 /// not chosen in every step, which would starve the other partitions.
-fn due_last_delivery(settled: &[Settled<'_>], has_turn: bool, growth: u64) -> Option<(PartitionId, Offset)> {
-    let acquiring = settled.iter().filter(|it| it.acquires).filter_map(|it| Some((it, it.draft.as_ref()?)));
-    let with_records = acquiring.filter(|(it, draft)| draft.available(it.end, growth) > 0);
+fn due_last_delivery(settled: &[Settled<'_>], has_turn: bool, growth: u64) -> Option<(PartitionId, Run)> {
+    let with_records = acquiring(settled).filter(|(it, draft)| draft.available(it.end, growth) > 0);
     let mut candidates = with_records.take(if has_turn { usize::MAX } else { 1 });
-    candidates.find_map(|(it, draft)| Some((it.id, draft.due_last_delivery(it.end)?)))
+    candidates.find_map(|(it, draft)| Some((it.id, draft.due_apart(it.end).next()?)))
 }

@@ -27,6 +27,10 @@ use crate::kafka::{Cluster, KafkaError, To, check, text};
 use crate::output::table::cell;
 use crate::records::offsets::{self, Committed, Offsets};
 
+const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
+/// Kafka's default, and how Walrus reports a group without a limit.
+const DEFAULT_DELIVERY_LIMITS: [&str; 2] = ["5", "2147483647"];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Consumer,
@@ -99,7 +103,15 @@ impl Group {
     /// Returns the settings that both clusters have, but with another value in `copy`, each with this group's value.
     fn settings_unlike<'a>(&'a self, copy: &Group) -> impl Iterator<Item = (&'a str, &'a str)> {
         let all = self.settings.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        // Copying Kafka's default limit would make the group discard records, which no user has asked for.
+        let keeps_limit = self.has_default_limit() && copy.has_default_limit();
+        let all = all.filter(move |(name, _)| !(keeps_limit && *name == DELIVERY_LIMIT));
         all.filter(|(name, value)| copy.settings.get(*name).is_some_and(|found| !is_same_value(value, found)))
+    }
+
+    fn has_default_limit(&self) -> bool {
+        let is_default = self.settings.get(DELIVERY_LIMIT).is_some_and(|it| DEFAULT_DELIVERY_LIMITS.contains(&&**it));
+        is_default && !self.overrides.contains(DELIVERY_LIMIT)
     }
 }
 
@@ -285,5 +297,24 @@ fn tolerate(result: Result<Group, Failure>) -> Result<Result<Group, String>, Fai
             Ok(Err(failure.to_string()))
         }
         result => result.map(Ok),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_limit(value: &str, is_set: bool) -> Group {
+        let mut group = Group::new(Kind::Share);
+        group.settings.insert(DELIVERY_LIMIT.to_owned(), value.to_owned());
+        group.overrides.extend(is_set.then(|| DELIVERY_LIMIT.to_owned()));
+        group
+    }
+
+    #[test]
+    fn a_delivery_limit_is_copied_only_if_a_user_has_set_it() {
+        let unlimited = with_limit("2147483647", false);
+        let is_copied = |(value, is_set)| with_limit(value, is_set).settings_unlike(&unlimited).next().is_some();
+        assert_eq!([("5", false), ("5", true), ("7", false)].map(is_copied), [false, true, true]);
     }
 }

@@ -1,3 +1,5 @@
+mod failing;
+
 use std::ops::Range;
 use std::time::Duration;
 
