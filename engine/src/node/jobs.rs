@@ -10,9 +10,10 @@ use walrus_coordinators::groups::expiry::GroupCleanupJob;
 use walrus_coordinators::transactions::TransactionCleanupJob;
 use walrus_lifecycle::balancer::BalanceJob;
 use walrus_lifecycle::decommission::DecommissionJob;
+use walrus_lifecycle::repair::RepairJob;
 use walrus_lifecycle::repair::mover::MoveJob;
-use walrus_lifecycle::repair::{RepairJob, Repairs};
 use walrus_lifecycle::retention::RetentionJob;
+use walrus_lifecycle::scrub::ScrubJob;
 use walrus_lifecycle::space_report::SpaceReportJob;
 use walrus_lifecycle::tiering::offload::{OffloadJob, SweepJob};
 use walrus_partitions::claim::ClaimReleaseJob;
@@ -28,9 +29,8 @@ const ON_DEMAND_TASKS_MAX: usize = 8;
 
 /// Spawns one task for each job. They end when the node stops serving clients.
 pub(super) fn start(broker: &Arc<Broker>, supervisor: &Supervisor) -> Vec<JoinHandle<()>> {
-    let repairs = Repairs::new(Arc::clone(&broker.log));
     let start = |&kind: &JobKind| {
-        let job = create(kind, Arc::clone(broker), Arc::clone(&repairs));
+        let job = create(kind, Arc::clone(broker));
         let context = Arc::clone(&broker.context);
         supervisor.spawn(async move {
             tokio::select! {
@@ -43,7 +43,7 @@ pub(super) fn start(broker: &Arc<Broker>, supervisor: &Supervisor) -> Vec<JoinHa
     JobKind::ALL.iter().map(start).collect()
 }
 
-fn create(kind: JobKind, broker: Arc<Broker>, repairs: Arc<Repairs>) -> Box<dyn Job> {
+fn create(kind: JobKind, broker: Arc<Broker>) -> Box<dyn Job> {
     let log = Arc::clone(&broker.log);
     match kind {
         JobKind::Retention => Box::new(RetentionJob::new(log)),
@@ -51,9 +51,10 @@ fn create(kind: JobKind, broker: Arc<Broker>, repairs: Arc<Repairs>) -> Box<dyn 
         JobKind::ClaimRelease => Box::new(ClaimReleaseJob::new(log)),
         JobKind::Offload => Box::new(OffloadJob::new(log)),
         JobKind::Sweep => Box::new(SweepJob::new(log)),
-        JobKind::Repair => Box::new(RepairJob::new(repairs)),
+        JobKind::Repair => Box::new(RepairJob::new(log)),
         JobKind::Move => Box::new(MoveJob::new(log)),
-        JobKind::Decommission => Box::new(DecommissionJob::new(repairs)),
+        JobKind::Decommission => Box::new(DecommissionJob::new(log)),
+        JobKind::Scrub => Box::new(ScrubJob::new(log)),
         JobKind::Balance => Box::new(BalanceJob::new(log)),
         JobKind::SpaceReport => Box::new(SpaceReportJob::new(log)),
         JobKind::CursorExpiry => Box::new(CursorExpiryJob::new(log)),

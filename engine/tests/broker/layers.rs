@@ -25,7 +25,7 @@ const PARTITIONS: &[&str] = &[
     "read/request",
     "rpc/messages",
     "rpc/transactions",
-    "Log balance failures fetched_bytes follower_standing schedule throttle transaction_hooks",
+    "Log balance failures fetched_bytes follower_standing schedule scrub_counts throttle transaction_hooks",
     "read/budget read/relayed",
     "bucket_cache",
     "incomplete_segments",

@@ -143,6 +143,10 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", help_heading = CLUSTER)]
     #[arg(default_value_t = Config::default().repair_bytes_per_second)]
     pub repair_bytes_per_second: u64,
+    /// Rate at which this node reads its sealed segments in the background to find and repair damage; 0 turns that off.
+    #[arg(long, value_name = "BYTES", help_heading = CLUSTER)]
+    #[arg(default_value_t = Config::default().scrub_bytes_per_second)]
+    pub scrub_bytes_per_second: u64,
     /// How long this node may be silent before other nodes take over its partitions. It grows up to 16-fold while the
     /// cluster is overloaded.
     #[arg(long, value_name = "MS", default_value_t = Config::default().lease_timeout_ms, help_heading = CLUSTER)]
@@ -378,6 +382,7 @@ impl Default for Config {
             raft_port: 6000,
             raft_advertise_host: None,
             repair_bytes_per_second: 50_000_000,
+            scrub_bytes_per_second: 4_000_000,
             lease_timeout_ms: Timeouts::default().lease.as_millis() as u64,
             election_timeout_ms: Timeouts::default().election.as_millis() as u64,
             rack: None,

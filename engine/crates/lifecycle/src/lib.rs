@@ -5,6 +5,8 @@
 //!                                   └─▶ recovery (the leader failed) ──▶ SealAndOpen
 //! uneven nodes ──▶ balancer ──▶ rollover
 //! sealed ──▶ repair (incomplete, corrupt or missing replicas) ──▶ data_loss (no replica is complete)
+//!        ├─▶ scrub (verifies the replicas) ──▶ repair
+//!        ├─▶ decommission (verifies the replicas that stay) ──▶ removal
 //!        ├─▶ tiering (copies the segment to the bucket, and evicts it) ──▶ removal
 //!        └─▶ retention ──▶ removal
 //! ```
@@ -25,5 +27,7 @@ pub mod recovery;
 pub mod removal;
 pub mod repair;
 pub mod retention;
+pub mod scrub;
 pub mod space_report;
 pub mod tiering;
+mod verification;

@@ -41,6 +41,7 @@ pub mod replication;
 pub mod rollover;
 pub mod rpc;
 pub mod schedule;
+pub mod scrub_counts;
 pub mod throttle;
 pub mod transaction_hooks;
 pub mod transactions;
@@ -81,6 +82,7 @@ use self::replication::leader::LedSegments;
 use self::replication::liveness::Liveness;
 use self::replication::local_replicas::LocalReplicas;
 use self::replication::progress::{DiskProgress, LinkTest};
+use self::scrub_counts::ScrubCounts;
 use self::throttle::Throttle;
 use self::transaction_hooks::Transactions;
 
@@ -117,6 +119,7 @@ pub struct Log {
     /// Segments that this node has yet to catch up with.
     incomplete_segments: IncompleteSegments,
     balance: Balance,
+    scrub_counts: ScrubCounts,
     send_throttle: Throttle,
     fetch_throttle: Throttle,
     rollovers: Histogram,
@@ -152,6 +155,7 @@ impl Log {
             cleaned: AtomicBool::new(false),
             incomplete_segments: IncompleteSegments::default(),
             balance: Balance::default(),
+            scrub_counts: ScrubCounts::default(),
             send_throttle: Throttle::default(),
             fetch_throttle: Throttle::default(),
             rollovers: Histogram::default(),
@@ -204,6 +208,10 @@ impl Log {
     /// Returns the balancer's progress and counters.
     pub fn balance(&self) -> &Balance {
         &self.balance
+    }
+
+    pub fn scrub_counts(&self) -> &ScrubCounts {
+        &self.scrub_counts
     }
 
     /// Announces that the partitions now reflect the metadata up to `index`. Only the reconciler calls this.

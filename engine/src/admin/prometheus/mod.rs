@@ -3,6 +3,7 @@
 mod groups;
 mod process;
 mod replication;
+mod scrub;
 mod tiering;
 
 use std::fmt;
@@ -144,6 +145,7 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
     storage(&mut out, &status.broker, &broker.log);
     job_failures(&mut out, &broker.context.jobs);
     compaction(&mut out, &broker.cleaner, broker.context.jobs.errors(JobKind::Compaction));
+    scrub::add(&mut out, broker.log.scrub_counts());
     tiering::add(&mut out, &status.broker.tiering);
     raft(&mut out, &status.raft);
     balance(&mut out, node_of(status.raft.id), &status.broker);

@@ -94,7 +94,7 @@ fn decommissioning_waits_until_the_other_replicas_are_complete() {
     (0..5).for_each(|index| assert!(ack_log.put(&mut client, "t", format!("one lacks {index}").as_bytes())));
     eventually("the segment is sealed", || cluster.state(1, "t")["sealed_segments"]["1"] == 10);
     client.leave(NodeId(leaving)).unwrap();
-    let waits = format!("node {short} has not shown a complete replica");
+    let waits = format!("node {short} has not shown an intact replica");
     eventually("node 1 has checked the other replicas", || cluster.node(1).log().contains(&waits));
     let has_replica = |node| {
         let files = std::fs::read_dir(cluster.node(node).data_dir().join("segments")).unwrap();

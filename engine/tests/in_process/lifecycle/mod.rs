@@ -8,3 +8,4 @@ mod recovery;
 mod removal;
 mod repair;
 mod retention;
+mod verification;

@@ -11,9 +11,7 @@ use tempfile::{TempDir, tempdir};
 use walrus_common::records::{RecordFormat, kafka, put_record};
 use walrus_common::types::{Durability, NodeId, Offset, SegmentUid, TopicSettings};
 use walrus_context::error::{BrokerError, ErrorKind};
-use walrus_context::jobs::{Job, JobKind};
-use walrus_lifecycle::decommission::DecommissionJob;
-use walrus_lifecycle::repair::Repairs;
+use walrus_context::jobs::JobKind;
 use walrus_metadata::state::{Command, Outcome, PartitionInfo, SegmentInfo};
 use walrus_partitions::claim::{Pin, incarnation};
 use walrus_partitions::compaction::output::Output;
@@ -185,28 +183,19 @@ fn a_node_leaves_an_output_that_the_repair_job_has_not_verified() {
 }
 
 #[test]
-fn only_outputs_are_left_without_verification_and_only_one_replica_decides() {
-    let cluster = Cluster::start(3, 3);
-    cluster.nodes.iter().for_each(|node| node.context().jobs.inject_fault(JobKind::Decommission, true));
-    cluster.wait_tidy();
+fn an_output_that_the_disk_has_damaged_does_not_replace_its_inputs() {
+    let cluster = Cluster::start(1, 1);
     let node = &cluster.nodes[0];
     let mut claim = claim(node);
-    eventually("all is durable", || node.runtime.block_on(claim.confirmed_end(Offset(END))).0 == END);
-    replace(node, &mut claim, 0..RECORDS, 3).expect("is swapped in");
-    drop(claim);
-    cluster.wait_tidy();
-    node.runtime.block_on(node.broker().decommission(NodeId(3), false)).expect("is accepted");
+    let output = write(node, &mut claim, 0..RECORDS, LARGE).expect("is written");
+    let uid = info(node).compaction.output().expect("is open").uid(claim.info.id);
+    let name = format!("segments/{:016x}-0000000001-{}.seg", uid.partition_id, uid.rewrite());
+    let file = std::fs::File::options().write(true).open(cluster.dir(node).path().join(name)).expect("exists");
+    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", LARGE as u64 / 2).expect("is written");
 
-    // Returns the number of replicas of the output and of the next segment. A new `Repairs` has verified nothing.
-    let run_round = |node: &Running| {
-        let mut job = DecommissionJob::new(Repairs::new(node.log().clone()));
-        node.runtime.block_on(node.log().catch_up()).expect("the metadata is available");
-        eventually("a round succeeds", || node.runtime.block_on(job.round()).is_ok());
-        [0, 1].map(|index| info(node).segments[index].replicas.len())
-    };
-    assert_eq!(run_round(&cluster.nodes[1]), [3, 3]);
-    eventually("the node has left the output", || run_round(node)[0] == 2);
-    assert_eq!(run_round(node), [2, 3]);
+    let error = node.runtime.block_on(claim.swap(output)).expect_err("is read back");
+    assert!(error.to_string().contains("damaged"), "{error}");
+    cluster.expect_new_below(0);
 }
 
 #[test]
@@ -231,8 +220,8 @@ fn a_node_stays_in_an_output_while_the_deciding_replica_is_incomplete() {
     assert!(!first.is_complete().expect("is inspected"));
 
     node.runtime.block_on(node.broker().decommission(NodeId(3), false)).expect("is accepted");
-    // A round checks both outputs, and then proposes their changes in order.
     eventually("the node has left the intact output", || replicas_of(2) == 2);
+    eventually("the other has failed its check", || node.context().jobs.errors(JobKind::Decommission) > 0);
     assert_eq!(replicas_of(1), 3);
 }
 

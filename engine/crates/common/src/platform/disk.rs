@@ -47,6 +47,12 @@ pub trait Disk: Send + Sync + std::fmt::Debug {
     fn read_from_device(&self, _file: &File, _position: u64, _buffer: &mut [u8]) -> bool {
         false
     }
+    /// Appends `length` bytes from `position` to `buffer`. Where the system allows it, they come from the device, and the
+    /// page cache stays as it is. Nothing else may use the descriptor. Fails with `UnexpectedEof` at the file's end.
+    fn read_uncached(&self, file: &File, position: u64, length: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
+        buffer.append(&mut self.read_new(file, position, length)?);
+        Ok(())
+    }
     /// Hints that a range will be read soon. Does not wait. The range is loaded in single pages.
     fn read_ahead(&self, _file: &File, _position: u64, _length: u64) {}
     /// Loads the [`CHUNK_BYTES`] at `position`, which is a multiple of that, and makes the kernel read ahead from there

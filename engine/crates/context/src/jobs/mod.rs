@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use walrus_client::protocol::status::FailingRequest;
 pub use walrus_client::protocol::status::JobKind;
+use walrus_common::level::Level;
 use walrus_common::types::{PartitionId, SegmentUid};
 use walrus_metadata::state::PartitionInfo;
 use walrus_raft::Metadata;
@@ -146,6 +147,7 @@ impl Job for OnDemand {
 pub(crate) trait Cluster: Send + Sync + 'static {
     fn partition_name(&self, id: PartitionId) -> Option<String>;
     fn has_lease(&self) -> bool;
+    fn level(&self) -> Level;
 }
 
 impl Cluster for Metadata {
@@ -155,6 +157,10 @@ impl Cluster for Metadata {
 
     fn has_lease(&self) -> bool {
         self.lease().is_valid()
+    }
+
+    fn level(&self) -> Level {
+        Metadata::level(self)
     }
 }
 
@@ -232,6 +238,9 @@ impl Jobs {
     pub fn lasting(&self) -> Vec<FailingRequest> {
         let mut reported = Vec::new();
         for (kind, slot) in JobKind::ALL.iter().zip(&self.slots) {
+            // A node of the previous release could not decode the report.
+            let is_unknown = *kind == JobKind::Scrub && self.cluster.level() < Level::VERIFIED_COPIES;
+            let kind = if is_unknown { &JobKind::Repair } else { kind };
             let (named, others) = slot.queue.lock().lasting(NAMED_MAX);
             let of_round = slot.round_failure.lock().lasting_error().map(|error| (Subject::Node, error.to_owned()));
             reported.extend(of_round.into_iter().chain(named).map(|(subject, error)| FailingRequest {

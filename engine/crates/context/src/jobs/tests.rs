@@ -13,6 +13,10 @@ impl Cluster for Lease {
     fn has_lease(&self) -> bool {
         self.0
     }
+
+    fn level(&self) -> Level {
+        Level::VERIFIED_COPIES
+    }
 }
 
 /// A runner whose rounds and tasks record when they start. All attempts share one outcome; `None` is an error.

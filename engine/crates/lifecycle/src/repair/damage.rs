@@ -1,4 +1,4 @@
-//! Repairs the damage that reads have met.
+//! Repairs the damage that reads and [verifications](crate::verification) have met.
 //!
 //! *Invariant:* nothing is written to a file that the device cannot read. A write that covers part of a bad block makes
 //! the file system read that block, and with `errors=remount-ro` the error would stop all partitions on the disk. Such
@@ -12,12 +12,13 @@ use walrus_common::platform::exec;
 use walrus_common::types::{HandoverCause, SegmentUid};
 use walrus_context::jobs::{JobError, JobKind, JobResult, Outcome, Subject};
 use walrus_metadata::balance::Handover;
-use walrus_metadata::state::{SegmentAt, SegmentInfo};
+use walrus_metadata::state::{SegmentAt, SegmentInfo, State};
+use walrus_partitions::partition::Partition;
 use walrus_partitions::replication::local_replicas::LOST_AFTER;
 use walrus_store::{Examined, Segment};
 
-use super::Repairs;
 use super::transfer::{blocking, repair_ranges};
+use super::{Repairs, attend_to};
 use crate::balancer;
 
 /// Submits a task for each replica in which a read has failed since the last call.
@@ -38,7 +39,12 @@ async fn repair_around((repairs, uid): (Arc<Repairs>, SegmentUid)) -> JobResult 
     for (_, index) in reported {
         let Some(partition) = log.partitions().by_id(uid.partition_id) else { break };
         let info = log.context().metadata.view(|state| state.segment(uid).cloned());
-        let Some((segment, info)) = partition.segment(uid).zip(info) else { break };
+        let fetched = || Some(log.replicas().get(uid)?.segment);
+        let Some((segment, info)) = partition.segment(uid).or_else(fetched).zip(info) else { break };
+        if has_lost_its_end(&repairs, &segment, &info).await {
+            check_again(&repairs, &partition, &segment);
+            return Ok(Outcome::Done);
+        }
         let Examined { damaged, .. } = examine(&repairs, &segment, &info, index).await?;
         if let Err(error) = repair_ranges(log, &repairs.limits, &partition, &segment, &info, damaged).await {
             if info.leader == log.context().config.node_id {
@@ -51,6 +57,40 @@ async fn repair_around((repairs, uid): (Arc<Repairs>, SegmentUid)) -> JobResult 
         }
     }
     result
+}
+
+/// Returns true if a file that was complete has been cut or deleted since, and another replica can restore it.
+async fn has_lost_its_end(repairs: &Repairs, segment: &Segment, info: &SegmentInfo) -> bool {
+    let log = &repairs.log;
+    let is_other = |state: &State, replica| replica != log.local_replica() && state.exists(replica);
+    let has_source = log.context().metadata.view(|state| info.replicas.iter().any(|replica| is_other(state, replica)));
+    let was_complete = repairs.state.lock().verified.contains(&segment.spec().uid);
+    if !has_source || !was_complete || !log.replicas().is_named(&info.replicas) {
+        return false;
+    }
+    let segment = segment.clone();
+    let is_complete = blocking(move || {
+        segment.close_file();
+        segment.is_complete()
+    });
+    matches!(is_complete.await, Ok(false))
+}
+
+/// Forgets all that is known about a sealed replica, and has it checked as after a start.
+fn check_again(repairs: &Arc<Repairs>, partition: &Partition, segment: &Segment) {
+    let log = &repairs.log;
+    let spec = *segment.spec();
+    partition.change(|chain| {
+        if let Some(entry) = chain.entry_mut(spec.uid).filter(|entry| entry.segment.is_some()) {
+            entry.segment = entry.sealed_count.map(|count| log.store().sealed(spec, count));
+        }
+    });
+
+    let mut state = repairs.state.lock();
+    state.verified.remove(&spec.uid);
+    state.damaged.retain(|(uid, _)| *uid != spec.uid);
+    drop(state);
+    log.context().jobs.submit(JobKind::Repair, Subject::Segment(spec.uid), (Arc::clone(repairs), spec.uid), attend_to);
 }
 
 /// Like [`Segment::examine`], but salvages the file once the device has failed to read it for [`LOST_AFTER`]. The wait

@@ -9,6 +9,8 @@ use walrus_common::types::NodeId;
 use walrus_partitions::Log;
 use walrus_peer::service::Purpose;
 
+use crate::verification::Verifier;
+
 /// Maximum number of bytes requested in one fetch.
 pub(super) const FETCH_BYTES: usize = 1 << 20;
 /// Maximum size of the responses in flight for one segment. It fills a link of 2 Gbit/s with a round trip of 60 ms.
@@ -26,12 +28,17 @@ const SLOTS: usize = Purpose::Call.idle_max();
 pub(super) struct Limits {
     throttle: TokenBucket,
     slots: Semaphore,
+    pub(super) verifier: Verifier,
 }
 
 impl Limits {
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(super) fn new(bytes_per_second: u64) -> Self {
-        Limits { throttle: TokenBucket::background(bytes_per_second), slots: Semaphore::new(SLOTS) }
+        Limits {
+            throttle: TokenBucket::background(bytes_per_second),
+            slots: Semaphore::new(SLOTS),
+            verifier: Verifier::new(bytes_per_second),
+        }
     }
 
     /// Waits until a segment of this size may be transferred. A large segment takes all slots and so is transferred

@@ -9,12 +9,13 @@
 //! | a reassignment lists this node, and a segment has no replica here | the same |
 //! | this node stores less than the others | fetch it in place of another node's replica: see [`mover`] |
 //!
-//! Each batch is verified on arrival. Candidates for a new replica take turns in the order of
+//! Each batch is verified on arrival, and a copy that replaces another is [read back](crate::verification). Candidates for a new replica take turns in the order of
 //! [placement](Turns): the first starts at once, and each further one waits another [`GRACE`].
 //!
 //! Segments are repaired concurrently, within [`limits`]. A segment gives up its slot once its bytes
 //! are written, so the store fsyncs many files together and the Raft leader puts many `SetReplicas` into one entry.
 
+mod adopt;
 mod damage;
 mod fetch;
 pub mod limits;
@@ -29,9 +30,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use walrus_common::disk_space::DiskSpace;
-use walrus_common::injected_bugs;
-use walrus_common::injected_bugs::Bug;
 use walrus_common::platform::exec;
 use walrus_common::types::{PartitionId, SegmentUid};
 use walrus_context::jobs::{self, BoxFuture, Job, JobKind, JobResult, Pace, Subject};
@@ -42,11 +40,11 @@ use walrus_partitions::claim::Pin;
 use walrus_partitions::partition::Partition;
 use walrus_store::{Segment, StoreError};
 
+use self::adopt::adopt;
 use self::limits::Limits;
 use self::pending::Pending;
 use self::transfer::{Repaired, blocking, open, pull, repair_ranges};
 use super::removal;
-use super::space_report::disk_space;
 
 /// Interval between rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -62,33 +60,15 @@ const TURNS_YIELDED: u32 = 2;
 const TRAILING_TIMEOUT: Duration = Duration::from_millis(if cfg!(feature = "sim") { 50 } else { 1_000 });
 /// Minimum number of remembered segments at which deleted ones are pruned.
 const FORGET_AT_MIN: usize = 1024;
-/// A node adopts a replica only if enough space remains for another segment plus this many bytes.
-const HEADROOM_BYTES: u64 = 4 << 20;
 /// Maximum number of segments per round, not counting those whose repair has failed before.
 const SEGMENTS_MAX: usize = 128;
 
 /// What the repairs of a node share.
-pub struct Repairs {
+struct Repairs {
     log: Arc<Log>,
     limits: Limits,
     /// Lock order: the metadata first.
     state: Mutex<RepairState>,
-}
-
-impl Repairs {
-    pub fn new(log: Arc<Log>) -> Arc<Self> {
-        let limits = Limits::new(log.context().config.repair_bytes_per_second);
-        Arc::new(Repairs { log, limits, state: Mutex::default() })
-    }
-
-    pub(crate) fn log(&self) -> &Arc<Log> {
-        &self.log
-    }
-
-    /// Returns true if the local replica has been verified as complete since startup.
-    pub(crate) fn is_verified(&self, uid: SegmentUid) -> bool {
-        self.state.lock().verified.contains(&uid)
-    }
 }
 
 #[derive(Default)]
@@ -144,6 +124,18 @@ impl Repair {
     fn bytes(&self) -> u64 {
         self.info.sealed_bytes()
     }
+
+    /// Returns false if this is an adoption that the segment can do without, as after a cancelled reassignment.
+    fn is_wanted(&self, log: &Log) -> bool {
+        let Kind::Adopt { .. } = self.kind else { return true };
+        log.context()
+            .metadata
+            .view(|state| {
+                let (partition, info) = state.partition_by_id(self.partition_id).zip(state.segment(self.uid()))?;
+                Turns::new(BTreeSet::new()).of(state, partition, info, log.context().config.node_id)
+            })
+            .is_some()
+    }
 }
 
 /// What a sealed segment needs from this node.
@@ -163,6 +155,8 @@ enum Kind {
     Check,
     /// Add a local replica to a segment. With `may_yield`, another node with room could do so as well.
     Adopt { may_yield: bool },
+    /// Add a local replica in the place of another node's.
+    Move,
 }
 
 /// The job that finds the replicas to repair.
@@ -173,8 +167,9 @@ pub struct RepairJob {
 }
 
 impl RepairJob {
-    pub fn new(repairs: Arc<Repairs>) -> Self {
-        RepairJob { repairs, pending: None }
+    pub fn new(log: Arc<Log>) -> Self {
+        let limits = Limits::new(log.context().config.repair_bytes_per_second);
+        RepairJob { repairs: Arc::new(Repairs { log, limits, state: Mutex::default() }), pending: None }
     }
 
     fn submit_due(&mut self, state: &State, turns: &mut Turns) {
@@ -314,7 +309,7 @@ async fn perform(log: &Arc<Log>, limits: &Limits, repair: &Repair) -> io::Result
                 checked => checked,
             }
         }
-        Kind::Adopt { .. } => adopt(log, limits, &partition, repair).await,
+        Kind::Adopt { .. } | Kind::Move => adopt(log, limits, &partition, repair).await,
     }
 }
 
@@ -380,7 +375,7 @@ async fn check(
     let completed = complete(log, limits, partition, &replica, repair).await;
     drop(slot);
     match completed? {
-        Repaired::Shortened => Ok(false),
+        Repaired::Shortened | Repaired::Unwanted => Ok(false),
         Repaired::Done if replica.finished().await => Ok(true),
         Repaired::Done => Err(not_ended()),
     }
@@ -431,64 +426,6 @@ async fn interior_corruption(segment: &Segment) -> io::Result<Option<Vec<std::op
     .await?;
     let inside = corrupt.last().is_some_and(|range| range.end < count);
     Ok(inside.then_some(corrupt))
-}
-
-/// Fetches a complete replica and adds this node to the replica set. Returns false if a loss has shortened the segment,
-/// or if this node leaves it to another.
-async fn adopt(log: &Arc<Log>, limits: &Limits, partition: &Arc<Partition>, repair: &Repair) -> io::Result<bool> {
-    let uid = repair.uid();
-    let slot = limits.admit(repair.bytes()).await;
-    // An earlier attempt may already have fetched part of it.
-    let fetched_bytes = log.replicas().get(uid).map_or(0, |replica| replica.segment.size_bytes());
-    // Check again, because this task may have waited behind others that have used up the space of the last report.
-    let causes_pressure =
-        |space: DiskSpace| space.after(repair.bytes().saturating_sub(fetched_bytes)).pressure().is_high();
-    if repair.kind == (Kind::Adopt { may_yield: true }) && disk_space(log).is_some_and(causes_pressure) {
-        return Ok(false);
-    }
-    let free_bytes = log.store().free_bytes();
-    // Skip the space check if no other replica exists. No replica can be copied then, and a file that is already on
-    // this disk may be the last copy, so it must be adopted even if space is short.
-    if !repair.surviving.is_empty()
-        && (1..(2 * repair.bytes() + HEADROOM_BYTES).saturating_sub(fetched_bytes)).contains(&free_bytes)
-    {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, "the remaining disk space is reserved for new records"));
-    }
-
-    let segment = open(log, partition, &repair.info).await?;
-    if !injected_bugs::is_on(Bug::UnfetchedReplicaListed) {
-        if pull(log, limits, partition, &segment, repair).await? == Repaired::Shortened {
-            return Ok(false);
-        }
-        drop(slot);
-        if !segment.finished().await {
-            // The next attempt opens a new handle.
-            log.replicas().remove(uid);
-            return Err(not_ended());
-        }
-    }
-
-    let mut to = repair.surviving.clone();
-    to.push(Replica { node_id: log.context().config.node_id, disk_id: log.local_replica().disk_id.clone() });
-    let incarnation_id = log.context().metadata.incarnation_id();
-    let command = Command::SetReplicas { incarnation_id, uid, from: repair.info.replicas.clone(), to };
-
-    // Protect the replica from removal: the proposal may commit before the local metadata shows it.
-    let is_first_offer = log.replicas().offer(uid);
-    // After an error the protection stays, because the proposal may still commit.
-    let outcome = log.context().metadata.propose(command).await.map_err(io::Error::other)?;
-    // Keep the protection if the outcome of an earlier proposal is still unknown. That proposal may still take effect:
-    // if the replica set later returns to its `from`, its compare-and-set succeeds.
-    if is_first_offer {
-        log.replicas().withdraw(uid);
-    }
-    log.replicas().remove(uid);
-
-    if outcome == Outcome::Stale {
-        return Err(io::Error::other("the replica set changed during the repair"));
-    }
-    tracing::info!(partition = %partition.name, segment = %uid, "added a local replica");
-    Ok(true)
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 //! A move is an adoption whose `SetReplicas` also drops one of the old replicas. That node deletes its file once it has
 //! applied the command.
 //!
-//! **Invariant:** a move never lowers the number of complete replicas, because the new replica is verified and fsynced
-//! before it replaces the old one in a single compare-and-set.
+//! **Invariant:** a move never lowers the number of intact replicas. The new one is fsynced, and all that stay are
+//! [verified](crate::verification), before it replaces the old one in a single compare-and-set.
 //!
 //! A move locks its file for only one [`SLICE`] at a time, so a large, throttled move does not delay a repair.
 
@@ -248,8 +248,7 @@ fn adoption(state: &State, moved: &SegmentMove) -> Option<Repair> {
     (is_unchanged && may_move(state, partition, info)).then(|| {
         let surviving: Vec<_> = info.replicas.iter().filter(|replica| replica.node_id != moved.from).cloned().collect();
         assert!(surviving.len() + 1 == info.replicas.len() && !moved.holders.contains(&moved.to), "{moved:?}");
-        // The plan names this node alone, and the segment is fetched before it is adopted.
-        let kind = Kind::Adopt { may_yield: false };
+        let kind = Kind::Move;
         Repair { partition_id: partition.id, info: info.clone(), surviving, kind, pin: OnceLock::new() }
     })
 }

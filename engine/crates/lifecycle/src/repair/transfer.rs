@@ -50,6 +50,8 @@ pub(super) enum Repaired {
     Done,
     /// Its last records are lost. It has a new count and a new handle.
     Shortened,
+    /// It does not need a replica on this node any more.
+    Unwanted,
 }
 
 /// Fetches and stores all batches that the local replica lacks.
@@ -63,6 +65,9 @@ pub(super) async fn pull(
     let count = segment.sealed_count().unwrap_or(0);
     let mut fetcher = Fetcher::default();
     while segment.local_end() < count {
+        if !repair.is_wanted(log) {
+            return Ok(Repaired::Unwanted);
+        }
         match pull_next(log, limits, partition, segment, repair, &mut fetcher).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if give_up(log, partition, segment, &repair.info, segment.local_end()).await?.is_none() {

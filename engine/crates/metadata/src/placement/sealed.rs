@@ -6,7 +6,7 @@ use walrus_common::collections::SortCold;
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 
 use super::rule::{Records, Rule, Rules};
-use crate::state::{PartitionInfo, SegmentInfo, State};
+use crate::state::{PartitionInfo, Replica, SegmentInfo, State};
 
 /// An output may grow to this fraction of the free space of each of its nodes. Its inputs are deleted only afterwards.
 pub const OUTPUT_SPACE_DIVISOR: u64 = 4;
@@ -22,8 +22,8 @@ pub struct Turn {
     pub has_substitute: bool,
 }
 
-/// Orders the candidates for missing replicas, in one state of the metadata. It keeps the rule between segments, of which
-/// a lost node leaves thousands.
+/// Orders the candidates for missing and surplus replicas, in one state of the metadata. It keeps the rule between
+/// segments, of which a lost node leaves thousands.
 #[derive(Debug)]
 pub struct Turns {
     down: BTreeSet<NodeId>,
@@ -69,6 +69,29 @@ impl Turns {
             is_as_good && *node_id != me && !self.down.contains(node_id)
         });
         Some(Turn { position: position as u32, has_room: own.without_room == 0, has_substitute })
+    }
+
+    /// Reduces the `replicas` of a sealed segment to its topic's factor. Those that are down or incomplete go first, and
+    /// then those that crowd a rack. Among equals, the newest goes, so that a cancelled move is undone.
+    pub fn remove_surplus(
+        &mut self,
+        state: &State,
+        partition: &PartitionInfo,
+        info: &SegmentInfo,
+        replicas: &mut Vec<Replica>,
+    ) {
+        let target = state.target_replicas(&state.topic_of(partition).config);
+        while replicas.len() > target {
+            let rule = self.rules.get(state, target);
+            let loss = |index: &usize| {
+                let node_id = replicas[*index].node_id;
+                let is_usable = !self.down.contains(&node_id) && !info.incomplete.contains(&node_id);
+                let others: Vec<NodeId> = replicas.iter().map(|it| it.node_id).filter(|id| *id != node_id).collect();
+                (is_usable, rule.spread(&others))
+            };
+            let index = (0..replicas.len()).rev().min_by_key(loss).expect("the target is at least 1");
+            replicas.remove(index);
+        }
     }
 }
 
@@ -140,6 +163,21 @@ mod tests {
 
         let for_repair = candidates(&state, &partition, &[3], 1);
         assert_eq!((for_repair[0].0, for_repair.len()), (4, 4));
+    }
+
+    #[test]
+    fn the_surplus_is_a_replica_that_is_down_or_else_one_that_crowds_a_rack_or_else_the_newest() {
+        let state = cluster(&["a", "a", "b", "b", "c", "c"], 3);
+        let kept = |holders: &[u64]| {
+            let partition = state.named("t");
+            let mut replicas = holders.iter().copied().map(replica).collect();
+            Turns::new([NodeId(6)].into()).remove_surplus(&state, partition, partition.last(), &mut replicas);
+            replicas.iter().map(|replica| replica.node_id.0).collect::<Vec<_>>()
+        };
+        assert_eq!(kept(&[6, 1, 3, 2]), [1, 3, 2]);
+        assert_eq!(kept(&[1, 2, 3, 5]), [1, 3, 5]);
+        assert_eq!(kept(&[2, 3, 5, 1, 4]), [2, 3, 5]);
+        assert_eq!(kept(&[6, 1]), [6, 1]);
     }
 
     #[test]

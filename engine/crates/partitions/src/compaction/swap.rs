@@ -4,8 +4,9 @@
 //! Claim::begin ─▶ confirmed_end ─▶ read ─▶ open_output ─▶ Output::append ─▶ swap ─▶ ... ─▶ finish
 //!                 Sync                                    WriteOutput       Sync           requests to the replicas
 //! ```
-//! *Invariant:* an output enters the chain only after a quorum has fsynced it, and its inputs are deleted only after
-//! that. A pass can therefore stop at any point. Its claim is then released, and the replicas delete its output.
+//! *Invariant:* an output enters the chain only after a quorum has fsynced it and read it back, and its inputs are
+//! deleted only after that. A pass can therefore stop at any point. Its claim is then released, and the replicas delete
+//! its output.
 //!
 //! Changes of replica sets have priority: a [pin](crate::claim::Pin) stops a pass, and a swap does
 //! not undo such a change.

@@ -16,7 +16,7 @@ use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
 use walrus_context::budget::WeakTable;
 use walrus_metadata::state::{Replica, SegmentAt};
-use walrus_store::{Demand, Observer, Segment, SegmentSpec, Store, StoreError, Submitted};
+use walrus_store::{Boundary, Demand, Observer, Segment, SegmentSpec, Store, StoreError, Submitted};
 
 use crate::partition::registry::PartitionRegistry;
 
@@ -48,6 +48,14 @@ pub struct LocalReplicas {
 
 struct Entry {
     opened: OnceLock<Result<LocalReplica, StoreError>>,
+    /// The end of the batches of a compaction's output that have been read back.
+    read_back: Mutex<Boundary>,
+}
+
+impl Entry {
+    fn new(opened: OnceLock<Result<LocalReplica, StoreError>>) -> Self {
+        Entry { opened, read_back: Mutex::new(Boundary::FIRST) }
+    }
 }
 
 /// An open local replica.
@@ -124,9 +132,8 @@ impl LocalReplicas {
 
     /// Returns a segment's local replica. The first call recovers any existing file, and may block.
     pub fn open(&self, spec: SegmentSpec) -> Result<LocalReplica, StoreError> {
-        let entry = Arc::clone(
-            self.by_uid.lock().entry(spec.uid).or_insert_with(|| Arc::new(Entry { opened: OnceLock::new() })),
-        );
+        let entry =
+            Arc::clone(self.by_uid.lock().entry(spec.uid).or_insert_with(|| Arc::new(Entry::new(OnceLock::new()))));
 
         // Open outside the lock, so that scanning a large file does not block other segments.
         let opened = entry.opened.get_or_init(|| self.open_or_salvage(spec));
@@ -239,13 +246,21 @@ impl LocalReplicas {
         self.by_uid.lock().get(&uid)?.opened.get()?.clone().ok()
     }
 
+    /// Records that an open output has been read back up to `end`, and returns the furthest such end.
+    pub(crate) fn advance_read_back(&self, uid: SegmentUid, end: Boundary) -> Boundary {
+        let Some(entry) = self.by_uid.lock().get(&uid).cloned() else { return end };
+        let mut read_back = entry.read_back.lock();
+        *read_back = end.max(*read_back);
+        *read_back
+    }
+
     /// Registers the handle of a segment that this node will lead, so that a later fence stops appends through it.
     ///
     /// Returns false if a recovery has already opened another handle for the segment. The caller must not lead it then:
     /// a fence on the other handle would not stop appends through this one.
     pub fn insert(&self, segment: &Segment) -> bool {
         let replica = LocalReplica { segment: segment.clone(), reports: Arc::default() };
-        let entry = Entry { opened: OnceLock::from(Ok(replica)) };
+        let entry = Entry::new(OnceLock::from(Ok(replica)));
         match self.by_uid.lock().entry(segment.spec().uid) {
             Slot::Occupied(_) => false,
             Slot::Vacant(slot) => {

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use walrus_common::platform::exec;
-use walrus_store::{BatchError, Segment, SegmentSpec, StoreError};
+use walrus_common::types::SegmentUid;
+use walrus_store::{BatchError, Boundary, Segment, SegmentSpec, StoreError};
 
 use super::messages::ReplicaResponse;
-use super::store_batches;
+use super::{READ_BYTES_MAX, store_batches};
 use crate::Log;
 
 /// Bounds of the disk space that an output must leave free. Within them, that space equals the amount by which the
@@ -40,9 +41,17 @@ pub(super) fn write(log: &Log, spec: SegmentSpec, batches: &Bytes) -> Result<Rep
     Ok(ReplicaResponse::Stored { stored, bytes: segment.size_bytes(), disk_id: log.local_replica().disk_id.clone() })
 }
 
-/// Responds with `Pong` once the local replica of an output or a sealed segment holds `count` records durably.
+/// Responds with `Pong` once the local replica of an output or a sealed segment holds `count` records durably. An output
+/// is also read back, because its inputs are deleted on the strength of the response.
 pub(super) async fn sync(log: &Arc<Log>, spec: SegmentSpec, count: u64) -> ReplicaResponse {
-    match tokio::time::timeout(log.context.scaled(SYNC_TIMEOUT), make_durable(log, spec, count)).await {
+    let confirm = async {
+        let is_durable = make_durable(log, spec, count).await?;
+        if is_durable {
+            read_back(log, spec.uid, count).await?;
+        }
+        Ok::<_, StoreError>(is_durable)
+    };
+    match tokio::time::timeout(log.context.scaled(SYNC_TIMEOUT), confirm).await {
         Ok(Ok(true)) => ReplicaResponse::Pong,
         Ok(Ok(false)) => ReplicaResponse::Failed { reason: "the replica is incomplete, or failed to fsync".into() },
         Ok(Err(error)) => ReplicaResponse::Failed { reason: error.to_string() },
@@ -70,6 +79,31 @@ async fn make_durable(log: &Arc<Log>, spec: SegmentSpec, count: u64) -> Result<b
     // Sync the store as well. When the store finishes a file, it only logs a failure to fsync the directory, so a
     // complete replica does not prove that its directory entry is durable.
     blocking(move || Ok(segment.is_complete()? && store.sync(&[]).map(|()| true)?)).await
+}
+
+/// Verifies the file if it is an output. Continues where the previous request has run out of time.
+async fn read_back(log: &Arc<Log>, uid: SegmentUid, count: u64) -> Result<(), StoreError> {
+    let partition = log.partitions.by_id(uid.partition_id).ok_or(StoreError::Closed)?;
+    if partition.segment(uid).is_some() {
+        return Ok(());
+    }
+    let output = log.replicas.get(uid).ok_or(StoreError::Closed)?.segment;
+
+    let mut next = log.replicas.advance_read_back(uid, Boundary::FIRST);
+    while next.index < count {
+        let output = output.clone();
+        let replicas = Arc::clone(&log.replicas);
+        next = blocking(move || {
+            let end = output.verify(next, READ_BYTES_MAX)?;
+            if end == next {
+                let reason = "the disk has damaged the output of a compaction".into();
+                return Err(StoreError::Corrupt { uid, first_index: end.index, end_index: count, reason });
+            }
+            Ok(replicas.advance_read_back(uid, end))
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 /// Returns the local replica of the output that the partition's pass is writing. Blocks.

@@ -100,6 +100,16 @@ pub enum ReplicaRequest {
     Led { partitions: Vec<PartitionId> },
     /// Succeeds if the node can send this many bytes to another one within the time. From feature level 7 on.
     TestLink { to: NodeId, bytes: u64, within_ms: u64 },
+    /// Verifies the next batches of a sealed segment on the node's device. From feature level 8 on.
+    Verify {
+        uid: SegmentUid,
+        /// The segment's number of records.
+        count: u64,
+        from: walrus_store::Boundary,
+        max_bytes: usize,
+        /// The sender's applied metadata index. The receiver catches up to it first.
+        index: u64,
+    },
 }
 
 /// The fields of a [`crate::read::ReadRequest`] that a replica needs.
@@ -221,6 +231,8 @@ pub enum ReplicaResponse {
     Transactional,
     /// `None` if the node has no such batch, or if its disk was replaced.
     NextIntact(Option<walrus_store::Boundary>),
+    /// The end of the intact batches. If there are none, the first is damaged, and the node is about to repair it.
+    Verified(walrus_store::Boundary),
     /// The number of durable records in each segment. `None` if the replica is not open here, or its fsync has failed.
     Fsynced(Vec<Option<u64>>),
     /// The fsync is still in progress, so the caller must repeat [`ReplicaRequest::Sync`].

@@ -7,6 +7,7 @@ pub mod messages;
 pub mod read_ahead;
 pub(crate) mod report;
 pub mod transactions;
+mod verify;
 
 use futures_util::future::BoxFuture;
 use std::io;
@@ -54,6 +55,7 @@ impl Service for ReplicaRequest {
         match self {
             Self::Records { .. }
             | Self::NextIntact { .. }
+            | Self::Verify { .. }
             | Self::HandOver { .. }
             | Self::WriteOutput { .. }
             | Self::Sync { .. } => RECORDS_TIMEOUT,
@@ -127,21 +129,23 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
     match call {
         ReplicaRequest::Follow { index } => log.wait_applied(index).await,
         ReplicaRequest::Records { partition_id, limits, index, swaps } => {
-            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
+            catch_up(log, index).await;
             let Some(partition) = log.partitions.by_id(partition_id) else { return failed("unknown partition") };
             return serve_records(log, &partition, limits, swaps).await.unwrap_or_else(failed);
         }
         ReplicaRequest::Summary { uid, index } => {
-            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
+            catch_up(log, index).await;
             let Some(partition) = log.partitions.by_id(uid.partition_id) else { return failed("unknown partition") };
             return (ReplicaResponse::Summary, partition.summary(uid).await.encode().into());
         }
-        ReplicaRequest::WriteOutput { index, .. } => {
-            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
-        }
+        ReplicaRequest::WriteOutput { index, .. } => catch_up(log, index).await,
         ReplicaRequest::Sync { spec, count, index } => {
-            let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
+            catch_up(log, index).await;
             return (compaction::sync(log, spec.into(), count).await, Bytes::new());
+        }
+        ReplicaRequest::Verify { uid, count, from, max_bytes, index } => {
+            catch_up(log, index).await;
+            return verify::step(log, uid, count, from, max_bytes).await.map_or_else(failed, |it| (it, Bytes::new()));
         }
         ReplicaRequest::FsyncOpen { segments } => {
             return (ReplicaResponse::Fsynced(crate::deferred_fsync::here(log, segments).await), Bytes::new());
@@ -186,6 +190,7 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         | ReplicaRequest::ReadOn { .. }
         | ReplicaRequest::Summary { .. }
         | ReplicaRequest::Sync { .. }
+        | ReplicaRequest::Verify { .. }
         | ReplicaRequest::FsyncOpen { .. }
         | ReplicaRequest::BriefReport
         | ReplicaRequest::Hot
@@ -227,6 +232,11 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
         Ok(Err(error)) => failed(error.to_string()),
         Err(_) => failed("the request was cancelled"),
     }
+}
+
+/// Waits briefly for the partitions to reflect the metadata up to the caller's `index`.
+async fn catch_up(log: &Log, index: u64) {
+    let _ = tokio::time::timeout(log.context.scaled(CATCH_UP_TIMEOUT), log.wait_applied(index)).await;
 }
 
 /// Returns true if this node may report that another disk with its node id is gone. Without a lease, this node could

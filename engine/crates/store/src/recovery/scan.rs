@@ -14,7 +14,7 @@ use walrus_common::types::{Durability, Epoch, SegmentUid};
 
 use super::marks::Marks;
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, DATA_START, FOOTER_BYTES, FileHeader, FlushedMark, Footer,
+    BATCH_HEADER_BYTES, BATCH_MAGIC_BYTES, BatchHeader, Crc, DATA_START, FOOTER_BYTES, FileHeader, FlushedMark, Footer,
     FormatError,
 };
 use crate::segment::state::Contents;
@@ -23,6 +23,8 @@ use crate::{SegmentSpec, Shared};
 
 /// Size of one read during a scan.
 pub(super) const WINDOW_BYTES: u64 = 1024 * 1024;
+/// A larger batch is loaded only once its checksum is known to be right. A damaged length could exceed the memory.
+const TRUSTED_BYTES_MAX: u64 = 8 * WINDOW_BYTES;
 
 /// The result of scanning a segment file.
 #[derive(Debug, Default)]
@@ -168,8 +170,24 @@ impl<'a> Window<'a> {
     pub(crate) fn batch(&mut self, position: u64, uid: SegmentUid) -> io::Result<Option<BatchHeader>> {
         let header = self.at(position, BATCH_HEADER_BYTES as u64)?.and_then(|bytes| BatchHeader::decode(bytes).ok());
         let Some(header) = header.filter(|header| header.uid == uid && header.count > 0) else { return Ok(None) };
+        if header.total_bytes() > TRUSTED_BYTES_MAX && !self.has_checksum(&header, position)? {
+            return Ok(None);
+        }
         let Some(bytes) = self.at(position, header.total_bytes())? else { return Ok(None) };
         Ok(header.verify(bytes).is_ok().then_some(header))
+    }
+
+    /// Verifies the checksum of the batch at `position`, one window at a time.
+    fn has_checksum(&mut self, header: &BatchHeader, position: u64) -> io::Result<bool> {
+        let end = position + header.total_bytes();
+        if end > self.length {
+            return Ok(false);
+        }
+        let mut crc = Crc::new();
+        for piece in (position + BATCH_HEADER_BYTES as u64..end).step_by(WINDOW_BYTES as usize) {
+            crc.update(self.at(piece, WINDOW_BYTES.min(end - piece))?.unwrap_or_default());
+        }
+        Ok(header.has_checksum(crc))
     }
 
     /// Returns true if the file has a batch of the segment. With `is_torn`, only a batch at the start counts, which

@@ -51,6 +51,69 @@ fn an_examination_finds_the_exact_damage_and_makes_its_neighbours_readable() {
     assert_eq!(store.sealed(spec(2, Durability::Synced), 5).examine(0).unwrap(), Examined::default());
 }
 
+/// Verifies from the start in steps of `max_bytes`, and returns the index after the intact records.
+fn verified_end(segment: &Segment, max_bytes: usize) -> u64 {
+    let steps = std::iter::successors(Some(Boundary::FIRST), |from| {
+        let is_done = Some(from.index) >= segment.sealed_count();
+        (!is_done).then(|| segment.verify(*from, max_bytes).unwrap()).filter(|end| end != from)
+    });
+    steps.last().unwrap().index
+}
+
+fn flip(store: &Store, segment: &Segment, position: u64, bit: u8) {
+    let file = segment_file(store, segment.spec().uid);
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, position).unwrap();
+    file.write_all_at(&[byte[0] ^ 1 << bit], position).unwrap();
+}
+
+#[test]
+fn a_verification_loads_no_index_and_stops_at_any_changed_bit_of_a_header_and_at_a_cut() {
+    let (_dir, store, _) = new_store();
+    let (segment, positions) = sealed(&store);
+    assert_eq!([1, 100_000, usize::MAX].map(|max_bytes| verified_end(&segment, max_bytes)), [COUNT; 3]);
+    assert_eq!(segment.inner().state().index().entries(), []);
+
+    for position in positions[3]..positions[3] + 80 {
+        for bit in 0..8 {
+            flip(&store, &segment, position, bit);
+            assert_eq!(verified_end(&segment, 100_000), 3 * BATCH, "bit {bit} of byte {position}");
+            flip(&store, &segment, position, bit);
+        }
+    }
+    segment_file(&store, segment.spec().uid).set_len(positions[900] + 70).unwrap();
+    assert_eq!(verified_end(&segment, usize::MAX), 900 * BATCH);
+}
+
+#[test]
+fn a_batch_that_is_too_large_to_load_on_trust_is_verified_in_pieces() {
+    let (_dir, store, _) = new_store();
+    let spec = SegmentSpec { segment_bytes: 1 << 30, ..spec(1, Durability::PageCache) };
+    let segment = store.create(spec);
+    segment.append_blocking(&[&vec![7; 9 << 20]], SplitPolicy::AllOrNone).unwrap();
+    segment.wait_local_end_blocking(1).unwrap();
+    segment.end_at(1);
+    assert!(is_finished(&segment));
+    assert_eq!((verified_end(&segment, 1), segment.examine(0).unwrap().damaged.len()), (1, 0));
+    flip(&store, &segment, 9 << 20, 0);
+    assert_eq!((verified_end(&segment, 1), segment.examine(0).unwrap().damaged.len()), (0, 1));
+}
+
+/// An open descriptor of a replaced file stands in for a page cache that differs from the device.
+#[test]
+fn a_verification_restores_a_batch_that_is_still_intact_in_memory() {
+    let (_dir, store, _) = new_store();
+    let (segment, positions) = sealed(&store);
+    expect(&segment, 0..COUNT);
+    let path = segment.inner().shared.files.path(segment.spec().uid);
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[positions[3] as usize + 70] ^= 1;
+    std::fs::remove_file(&path).unwrap();
+    assert!(segment.verify(Boundary::FIRST, 1).is_err(), "the file is missing");
+    std::fs::write(&path, bytes).unwrap();
+    assert_eq!([(); 2].map(|()| verified_end(&segment, usize::MAX)), [3 * BATCH, COUNT]);
+}
+
 #[test]
 fn a_file_that_is_cut_while_it_is_open_is_corrupt_from_the_cut_on() {
     let (_dir, store, _) = new_store();

@@ -39,7 +39,8 @@ job_kinds! {
     Sweep = "sweep", "audit the bucket or delete unused objects";
     Repair = "repair", "repair a replica";
     Move = "move", "take over a replica for balancing";
-    Decommission = "decommission", "release the replicas of a leaving node or a reassignment";
+    Decommission = "decommission", "release the replicas that a segment does not need";
+    Scrub = "scrub", "verify a sealed segment";
     Balance = "balance", "balance the leaders";
     SpaceReport = "space_report", "report its disk space";
     CursorExpiry = "cursor_expiry", "expire cursors";

@@ -73,6 +73,27 @@ impl Disk for RealDisk {
         read.is_ok_and(|bytes| bytes >= buffer.len())
     }
 
+    fn read_uncached(&self, file: &File, position: u64, length: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
+        use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+        // Only the file's owner may set this flag, and reads work without it.
+        let _ = fcntl_setfl(file, OFlags::NOATIME);
+        let flags = fcntl_getfl(file)?;
+        if fcntl_setfl(file, flags | OFlags::DIRECT).is_ok() {
+            match read_direct(file, position, length, buffer) {
+                // The file system needs a larger alignment.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => fcntl_setfl(file, flags)?,
+                read => return read,
+            }
+        }
+
+        let was_cached = self.is_cached(file, position, length);
+        buffer.append(&mut read_new(file, position, length)?);
+        if !was_cached {
+            self.evict(file, position, length as u64);
+        }
+        Ok(())
+    }
+
     fn read_ahead(&self, file: &File, position: u64, length: u64) {
         read_ahead(file, position, length);
     }
@@ -127,6 +148,29 @@ impl Disk for RealDisk {
 
 const EXT4: u32 = 0xef53;
 const XFS: u32 = 0x5846_5342;
+
+/// Appends a range to `buffer`, through a descriptor with `O_DIRECT`, which reads only whole, aligned pages.
+fn read_direct(file: &File, position: u64, length: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
+    use std::os::unix::fs::FileExt;
+    const PAGE: usize = PAGE_BYTES as usize;
+    let before = position as usize % PAGE;
+    let wanted = before + length;
+    let mut memory = vec![0_u8; wanted.next_multiple_of(PAGE) + PAGE];
+    let aligned = memory.as_ptr().align_offset(PAGE);
+    let pages = &mut memory[aligned..][..wanted.next_multiple_of(PAGE)];
+
+    let mut filled = 0;
+    while filled < wanted {
+        match file.read_at(&mut pages[filled..], position - before as u64 + filled as u64) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(bytes) => filled += bytes,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    buffer.extend_from_slice(&pages[before..wanted]);
+    Ok(())
+}
 
 /// Asks `cachestat`, which is cheap, but needs Linux 6.5 and may see no pages through overlayfs.
 fn is_cached_by_cachestat(file: &File, position: u64, length: usize) -> bool {
@@ -316,6 +360,28 @@ mod tests {
         assert!(RealDisk.read_from_device(&file, PAGE_BYTES, last));
         assert_eq!(read, written);
         assert!(!RealDisk.read_from_device(&file, PAGE_BYTES, &mut [0; 905]));
+    }
+
+    #[test]
+    fn an_uncached_read_returns_any_range_and_leaves_the_page_cache_as_it_was() {
+        let named = tempfile::NamedTempFile::new().expect("a file");
+        let file = named.as_file();
+        let written: Vec<u8> = (0..100_000_u32).map(|at| (at % 251) as u8).collect();
+        RealDisk.write(file, 0, &mut [IoSlice::new(&written)], true).expect("writes");
+        let read = |position: usize, length| {
+            let mut buffer = vec![7];
+            let own = named.reopen().expect("opens");
+            RealDisk.read_uncached(&own, position as u64, length, &mut buffer).map(|()| buffer)
+        };
+        assert_eq!(read(5000, 95_000).expect("reads"), [&[7], &written[5000..]].concat());
+        assert_eq!(read(5000, 95_001).expect_err("is too long").kind(), io::ErrorKind::UnexpectedEof);
+
+        RealDisk.evict(file, 0, 1 << 20);
+        if RealDisk.is_cached(file, 8192, 50_000) {
+            return println!("SKIPPED: the temporary directory is in memory");
+        }
+        read(0, 100_000).expect("reads");
+        assert!(!RealDisk.is_cached(file, 8192, 50_000));
     }
 
     #[test]

@@ -84,6 +84,11 @@ impl Partitions {
         self.by_id.range(first..).map(|(_, partition)| partition.as_ref())
     }
 
+    /// Iterates over the partitions whose ids are at most `last`, from the highest to the lowest.
+    pub fn down_from(&self, last: PartitionId) -> impl Iterator<Item = &PartitionInfo> {
+        self.by_id.range(..=last).rev().map(|(_, partition)| partition.as_ref())
+    }
+
     /// Returns the sums over all partitions.
     pub fn totals(&self) -> &Totals {
         assert!(self.editing.is_none(), "the totals are read only between edits");
