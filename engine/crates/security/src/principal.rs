@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::quota::{QuotaKind, Quotas};
-use crate::{SecurityError, require};
+use crate::{Credential, SecurityError, require};
 
 /// What precedes a name in an ACL.
 pub(crate) const PREFIX: &str = "User:";
@@ -19,6 +19,8 @@ pub struct Principal {
     name: Arc<str>,
     /// The id of the user in the metadata, if the principal is one.
     pub(crate) user_id: Option<u64>,
+    /// The credential that the client's password has matched. Not part of the identity.
+    pub(crate) credential: Option<Arc<Credential>>,
     /// Not part of the identity: two tokens of one user yield equal principals.
     expires_at_ms: Option<u64>,
     /// True if it is not held to one user's share of the budgets. Not part of the identity either.
@@ -46,7 +48,11 @@ impl Principal {
     pub const ANONYMOUS: &str = "ANONYMOUS";
 
     pub(crate) fn new(name: &str, user_id: Option<u64>) -> Self {
-        Principal { name: name.into(), user_id, expires_at_ms: None, is_exempt: name == Self::ADMIN }
+        Principal { name: name.into(), user_id, credential: None, expires_at_ms: None, is_exempt: name == Self::ADMIN }
+    }
+
+    pub(crate) fn proven_by(self, credential: Credential) -> Self {
+        Principal { credential: Some(Arc::new(credential)), ..self }
     }
 
     pub(crate) fn expiring_at(self, ms: u64) -> Self {

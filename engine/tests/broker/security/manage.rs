@@ -102,7 +102,7 @@ pub fn alter_users(
     wire.kafka(&request, 0).results.iter().map(|result| result.error_code).collect()
 }
 
-fn acl(user: &str, operation: Operation, resource: Resource<'_>) -> AclCreation {
+pub fn acl(user: &str, operation: Operation, resource: Resource<'_>) -> AclCreation {
     AclCreation::default()
         .with_resource_type(resource.resource_type().code())
         .with_resource_name(text(resource.name()))
@@ -112,12 +112,12 @@ fn acl(user: &str, operation: Operation, resource: Resource<'_>) -> AclCreation 
         .with_permission_type(3)
 }
 
-fn create_acls(wire: &mut Wire, acls: Vec<AclCreation>) -> Vec<i16> {
+pub fn create_acls(wire: &mut Wire, acls: Vec<AclCreation>) -> Vec<i16> {
     let results = wire.kafka(&CreateAclsRequest::default().with_creations(acls), 3).results;
     results.iter().map(|result| result.error_code).collect()
 }
 
-fn all_acls() -> DescribeAclsRequest {
+pub fn all_acls() -> DescribeAclsRequest {
     let request = DescribeAclsRequest::default().with_resource_type_filter(1).with_pattern_type_filter(1);
     let request = request.with_resource_name_filter(None).with_principal_filter(None).with_host_filter(None);
     request.with_operation(1).with_permission_type(1)

@@ -11,6 +11,7 @@ mod oauth;
 mod peer_port;
 mod quotas;
 mod request_quotas;
+mod revocation;
 mod strangers;
 mod tls;
 mod wire;

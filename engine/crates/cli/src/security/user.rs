@@ -26,9 +26,9 @@ pub(crate) enum UserCommand {
     List,
     /// Create a user, who may do nothing until an ACL allows it
     Create(PasswordArgs),
-    /// Change a user's password
+    /// Change a user's password, and close the connections that used the old one
     Password(PasswordArgs),
-    /// Delete a user and close that user's connections
+    /// Delete a user with its quotas and the ACLs that allow it something, and close its connections
     Delete {
         /// Name of the user
         name: String,
@@ -124,7 +124,7 @@ impl PasswordArgs {
         let message = if is_new {
             format!("created `{name}`; grant access with `acl add --user {name}`")
         } else {
-            format!("changed the password of `{name}`; open connections stay logged in")
+            format!("changed the password of `{name}`, and closed the connections that used the old one")
         };
         Ok(session.output.done(json!({ "user": name }), &message)?)
     }
@@ -152,10 +152,10 @@ fn delete(session: &Session, name: &str) -> Result<(), Failure> {
     check_user_name(name).map_err(usage)?;
     let mut cluster = Cluster::connect(&session.config)?;
     let mechanisms = load(&mut cluster)?.remove(name).ok_or_else(|| no_user(name))?;
-    session.confirm(&format!("Delete the user `{name}`?"))?;
+    session.confirm(&format!("Delete the user `{name}`, its quotas and the ACLs that allow it something?"))?;
     let deletion = |scram: Scram| ScramCredentialDeletion::default().with_name(text(name)).with_mechanism(scram.code());
     let deletions = mechanisms.into_iter().map(deletion).collect();
     alter(&mut cluster, &AlterUserScramCredentialsRequest::default().with_deletions(deletions))?;
-    let message = format!("deleted `{name}`; any ACLs remain until you run `acl delete --user {name}`");
+    let message = format!("deleted `{name}`, its quotas and the ACLs that allowed it something");
     Ok(session.output.done(json!({ "user": name }), &message)?)
 }

@@ -118,14 +118,19 @@ impl Session {
         login.access.borrow().quotas.client_limit(login.principal.name(), client_id, kind)
     }
 
-    /// Completes when the client's user has been deleted. The caller must then close the connection.
-    pub fn user_deleted(&self) -> impl Future<Output = ()> + use<> {
+    /// Returns true if the client's user has been deleted, or the password of its login has been replaced.
+    pub fn is_revoked(&self) -> bool {
+        self.login.as_ref().is_some_and(|login| login.access.borrow().has_revoked(&login.principal))
+    }
+
+    /// Completes when the session [is revoked](Session::is_revoked). The caller must then close the connection.
+    pub fn revoked(&self) -> impl Future<Output = ()> + use<> {
         let watched = self.login.clone().map(|Login { principal, mut access, .. }| {
-            Box::pin(async move { access.wait_for(|access| access.has_deleted(&principal)).await.is_ok() })
+            Box::pin(async move { access.wait_for(|access| access.has_revoked(&principal)).await.is_ok() })
         });
         async move {
-            if let Some(is_deleted) = watched
-                && is_deleted.await
+            if let Some(is_revoked) = watched
+                && is_revoked.await
             {
                 return;
             }

@@ -1,7 +1,10 @@
 //! `DescribeUserScramCredentials` and `AlterUserScramCredentials`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use walrus_broker::Broker;
+use walrus_context::access::Session;
 use walrus_security::access::{Access, Change};
 use walrus_security::{Credential, Scram, SecurityError, check_user_name};
 use walrus_server::connection::Close;
@@ -12,7 +15,7 @@ use walrus_server::kafka::messages::access::{
     DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse, DescribedUser, ScramCredentialUpsertion,
 };
 
-use super::{Entry, apply, current_access};
+use super::{Entry, change_access, current_access};
 use crate::requirement::Reject;
 
 /// What a request does with one user.
@@ -48,16 +51,44 @@ impl<'a> Reject<DescribeUserScramCredentialsResponse<'a>> for DescribeUserScramC
     }
 }
 
-/// Changes each user atomically.
+/// Changes the credentials of each user atomically, together with [what follows](Access::with_consequences).
 pub(crate) async fn alter_users<'a>(
     context: &RequestContext<'_>,
     request: AlterUserScramCredentialsRequest<'a>,
 ) -> Result<AlterUserScramCredentialsResponse<'a>, Close> {
+    let access = match current_access(context).await {
+        Ok(access) => access,
+        Err(error) => return Ok(request.reject(error)),
+    };
     let users = by_user(request);
     let is_confidential = context.port.is_confidential;
-    let entries = users.iter().map(|(user, alteration)| parse(user, alteration, is_confidential)).collect();
-    let results = apply(context, entries).await?;
+    let changes = users.iter().map(|(user, alteration)| parse(user, alteration, is_confidential));
+    let entries = changes.map(|change| Ok(access.with_consequences(change?))).collect();
+    // A task of its own finishes the changes and their audit even if the connection closes.
+    let task = tokio::spawn(change_users(Arc::clone(&context.broker), context.session.clone(), entries));
+    let results = task.await.map_err(|_| Close::Io)?;
     Ok(alteration_response(users.into_keys().zip(results)))
+}
+
+/// Applies the entries, and corrects for the requests that have changed the same users since they were made.
+async fn change_users(broker: Arc<Broker>, session: Session, entries: Vec<Entry>) -> Vec<Result<(), ApiError>> {
+    let mut results = change_access(Arc::clone(&broker), session.clone(), entries.clone()).await;
+    let access = Arc::clone(&broker.context.metadata.access().borrow());
+    for (entry, result) in entries.iter().zip(&mut results) {
+        match entry.as_deref() {
+            // Another request has deleted the outdated credential first.
+            Ok([Change::SetCredentials { .. }, _]) if matches!(result, Err((Code::ResourceNotFound, _))) => {
+                *result = Ok(());
+            }
+            // Another request has deleted the other credential, so neither expected to delete the user.
+            Ok([Change::DeleteCredentials { user, .. }]) if result.is_ok() && !access.users.contains_key(user) => {
+                let removal = vec![Ok(access.removal_of_rights(user))];
+                *result = change_access(Arc::clone(&broker), session.clone(), removal).await.remove(0);
+            }
+            _ => {}
+        }
+    }
+    results
 }
 
 impl<'a> Reject<AlterUserScramCredentialsResponse<'a>> for AlterUserScramCredentialsRequest<'a> {
@@ -102,7 +133,11 @@ fn by_user(request: AlterUserScramCredentialsRequest<'_>) -> BTreeMap<&str, Alte
     users
 }
 
-fn parse(user: &str, Alteration { deletions, upsertions }: &Alteration<'_>, is_confidential: bool) -> Entry {
+fn parse(
+    user: &str,
+    Alteration { deletions, upsertions }: &Alteration<'_>,
+    is_confidential: bool,
+) -> Result<Change, ApiError> {
     let unacceptable = |error: SecurityError| (Code::UnacceptableCredential, error.to_string());
     check_user_name(user).map_err(unacceptable)?;
     let mut scrams = Vec::new();
@@ -118,7 +153,7 @@ fn parse(user: &str, Alteration { deletions, upsertions }: &Alteration<'_>, is_c
         scrams.push(scram);
     }
     if upsertions.is_empty() {
-        return Ok(vec![Change::DeleteCredentials { user: user.to_owned(), scrams }]);
+        return Ok(Change::DeleteCredentials { user: user.to_owned(), scrams });
     }
     if !is_confidential {
         let text = "the credential was sent without encryption; choose another password, and send it over TLS or to \
@@ -129,5 +164,5 @@ fn parse(user: &str, Alteration { deletions, upsertions }: &Alteration<'_>, is_c
         Credential::from_salted_password(scram, sent.iterations.max(0) as u32, sent.salt, sent.salted_password)
     });
     let credentials = credentials.collect::<Result<_, _>>().map_err(unacceptable)?;
-    Ok(vec![Change::SetCredentials { user: user.to_owned(), credentials }])
+    Ok(Change::SetCredentials { user: user.to_owned(), credentials })
 }

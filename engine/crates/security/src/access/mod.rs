@@ -1,6 +1,7 @@
 //! The users, ACLs and quotas of a cluster. They are part of the replicated metadata, so [`Access::apply`] must give
 //! the same result in every release, and that includes its limits.
 
+mod consequences;
 #[cfg(test)]
 mod tests;
 
@@ -36,9 +37,9 @@ pub struct User {
 #[serde(deny_unknown_fields)]
 pub enum Change {
     /// Adds or replaces credentials, and creates the user if necessary. A credential of another variant stays valid
-    /// for logins that name that variant.
+    /// for logins that name that variant. See [`Access::with_consequences`].
     SetCredentials { user: String, credentials: Vec<Credential> },
-    /// Deletes credentials, all of which must exist. The user is deleted with the last one; its ACLs and quotas stay.
+    /// Deletes credentials, all of which must exist. The user is deleted with the last one.
     DeleteCredentials { user: String, scrams: Vec<Scram> },
     /// Adds an ACL unless it exists.
     CreateAcl(Acl),
@@ -155,9 +156,12 @@ impl Access {
         true
     }
 
-    /// Returns true if the principal's user has been deleted since the login. Its connections must then be closed.
-    pub fn has_deleted(&self, principal: &Principal) -> bool {
-        principal.user_id.is_some_and(|id| self.users.get(principal.name()).is_none_or(|user| user.id != id))
+    /// Returns true if the principal's user, or the credential with which it has logged in, no longer exists. Its
+    /// connections must then be closed.
+    pub fn has_revoked(&self, principal: &Principal) -> bool {
+        let Some(id) = principal.user_id else { return false };
+        let Some(user) = self.users.get(principal.name()) else { return true };
+        user.id != id || principal.credential.as_deref().is_some_and(|used| !user.credentials.contains(used))
     }
 }
 
@@ -190,7 +194,7 @@ impl AccessSnapshot {
     pub fn rules(&self, principal: &Principal, host: IpAddr) -> Rules {
         if principal.is_admin() {
             Rules::ALLOW_ALL
-        } else if self.has_deleted(principal) {
+        } else if self.has_revoked(principal) {
             Rules::DENY_ALL
         } else {
             let is_dry_run = self.is_half_open && principal.name() == Principal::ANONYMOUS;

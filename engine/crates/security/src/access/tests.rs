@@ -39,12 +39,12 @@ fn a_user_ends_with_its_last_credential_and_a_new_one_of_the_same_name_is_anothe
     };
     let changes = [delete("a", &Scram::ALL), set("a", Scram::Sha256), delete("a", &[Scram::Sha512])];
     assert_eq!(apply(&mut access, &changes), [false, true, true]);
-    assert!(!access.has_deleted(&principal) && may_read(&access));
+    assert!(!access.has_revoked(&principal) && may_read(&access));
     apply(&mut access, &[delete("a", &[Scram::Sha256])]);
-    assert!(access.has_deleted(&principal));
+    assert!(access.has_revoked(&principal));
     apply(&mut access, &[set("a", Scram::Sha256)]);
-    assert!(access.has_deleted(&principal) && !may_read(&access));
-    assert!(!access.has_deleted(&Principal::anonymous(&access.quotas)));
+    assert!(access.has_revoked(&principal) && !may_read(&access));
+    assert!(!access.has_revoked(&Principal::anonymous(&access.quotas)));
     assert_eq!(access.seed, seed);
 }
 

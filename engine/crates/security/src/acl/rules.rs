@@ -135,7 +135,7 @@ pub struct Rules {
 impl Rules {
     /// The rules of the superuser, and of every client in open mode.
     pub const ALLOW_ALL: Rules = Rules { allows_all: true, is_dry_run: false, tables: [const { None }; 4] };
-    /// The rules of a user that has been deleted.
+    /// The rules of a login that has been revoked.
     pub const DENY_ALL: Rules = Rules { allows_all: false, is_dry_run: false, tables: [const { None }; 4] };
 
     pub fn allows(&self, operation: Operation, resource: Resource<'_>) -> bool {

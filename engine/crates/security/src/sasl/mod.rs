@@ -87,7 +87,8 @@ const MALFORMED: LoginError = LoginError {
 };
 const WRONG_PASSWORD: &str = "the password is wrong; correct it in the client";
 const UNKNOWN_USER: &str = "the user does not exist; create it with `walrus-cli user create`";
-const NO_CREDENTIAL: &str = "the user has no credential for this SCRAM mechanism; add one, or use the other mechanism";
+const NO_CREDENTIAL: &str =
+    "the user's current password is not set for this SCRAM mechanism; set it, or use the other mechanism";
 const NEWEST_DELETED: &str = "the credential of the user's newest password was deleted; set the password again";
 const OTHER_IDENTITY: &str = "the client asked to act as another user; remove its authorization id";
 const REPEATED_NONCE: &str =
@@ -140,9 +141,11 @@ struct Candidate {
 }
 
 impl Candidate {
-    fn conclude(self, is_proven: bool) -> Result<Principal, LoginError> {
-        let principal = self.principal.and_then(|principal| is_proven.then_some(principal).ok_or(WRONG_PASSWORD));
-        principal.map_err(|reason| failed(&self.name, reason))
+    /// `matched` is the index of the credential whose password the client has proved.
+    fn conclude(mut self, matched: Option<usize>) -> Result<Principal, LoginError> {
+        let principal = self.principal.map_err(|reason| failed(&self.name, reason))?;
+        let index = matched.ok_or_else(|| failed(&self.name, WRONG_PASSWORD))?;
+        Ok(principal.proven_by(self.credentials.swap_remove(index)))
     }
 }
 
@@ -184,12 +187,12 @@ impl Logins {
         let permit = self.checks.acquire().await;
         let checked = exec::spawn_blocking(move || {
             let began = Instant::now();
-            let is_proven = candidate.credentials.iter().any(|credential| credential.matches(&password));
-            if !is_proven {
+            let matched = candidate.credentials.iter().position(|credential| credential.matches(&password));
+            if matched.is_none() {
                 std::thread::sleep(began.elapsed() * REST_FACTOR);
             }
             drop(permit);
-            candidate.conclude(is_proven)
+            candidate.conclude(matched)
         });
         checked.await.unwrap_or_else(|_| Err(failed(user, "the node is stopping")))
     }
@@ -293,7 +296,7 @@ impl SaslServer {
                     return Err(failed(&candidate.name, REPEATED_NONCE));
                 }
                 let reply = exchange.finish(message);
-                let principal = candidate.conclude(reply.is_some())?;
+                let principal = candidate.conclude(reply.is_some().then_some(0))?;
                 Ok(Step { reply: reply.unwrap_or_default(), principal: Some(principal) })
             }
             State::Ended => Err(MALFORMED),

@@ -6,7 +6,7 @@
 use std::future::pending;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,6 +39,8 @@ use crate::input::Input;
 /// How long a librdkafka producer may stay silent after `AddOffsetsToTxn` before its connection is closed. See
 /// `watch_for_stalled_producer` for the reason.
 const ADDED_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a revoked connection stays open for the response to its own change of users.
+const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns true if the first frame, which may be incomplete, is a request of this API.
 fn starts_with(bytes: &[u8], api: Api) -> bool {
@@ -74,6 +76,8 @@ pub(crate) struct Connection {
     /// `None` unless the client is logging in again.
     pub(super) exchange: Option<Box<Exchange>>,
     stage: Stage,
+    /// True while a request changes users, and so may revoke this connection's own login.
+    is_changing_users: Arc<AtomicBool>,
 }
 
 /// The request at the front of the input.
@@ -121,6 +125,7 @@ impl Connection {
             share_session: None,
             exchange: None,
             stage: Stage::New,
+            is_changing_users: Arc::default(),
         }
     }
 
@@ -130,7 +135,7 @@ impl Connection {
         let served = tokio::select! {
             biased;
             () = lease.isolation_deadline() => Err(Close::Isolated),
-            () = self.channel.session.user_deleted() => Err(Close::UserDeleted),
+            () = self.revoked() => Err(Close::Revoked),
             served = self.serve() => served,
         };
         match served {
@@ -157,6 +162,18 @@ impl Connection {
                 self.channel.close_after_error().await
             }
             Err(close) => Err(close),
+        }
+    }
+
+    /// Completes when the connection must be closed because its login has been revoked.
+    fn revoked(&self) -> impl Future<Output = ()> + use<> {
+        let revoked = self.channel.session.revoked();
+        let is_changing_users = Arc::clone(&self.is_changing_users);
+        async move {
+            revoked.await;
+            if is_changing_users.load(Ordering::Relaxed) {
+                Box::pin(tokio::time::sleep(LAST_RESPONSE_TIMEOUT)).await;
+            }
         }
     }
 
@@ -401,12 +418,21 @@ impl Connection {
             access: OnceLock::new(),
             decompression_cost: AtomicUsize::new(0),
         };
+        let changes_users = request.header.api == Api::AlterUserScramCredentials;
+        self.is_changing_users.store(changes_users, Ordering::Relaxed);
         let outcome = self.channel.send_while(context.port.handlers.start(&context, request)?).await;
         self.channel.charge_decompression(context.decompression_cost.load(Ordering::Relaxed));
 
         let mut response = outcome??;
         response.throttle(self.channel.charge_time());
         self.respond(request.header, &*response);
+
+        // A client that has changed its own password must learn that it did, and may do nothing more.
+        if changes_users && self.channel.session.is_revoked() {
+            self.channel.close_after_error().await?;
+            return Err(Close::Revoked);
+        }
+        self.is_changing_users.store(false, Ordering::Relaxed);
         Ok(())
     }
 }

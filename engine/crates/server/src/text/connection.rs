@@ -60,7 +60,7 @@ impl Connection {
     pub(crate) async fn run(mut self) -> Result<(), Close> {
         let served = tokio::select! {
             biased;
-            () = self.channel.session.user_deleted() => Err(Close::UserDeleted),
+            () = self.channel.session.revoked() => Err(Close::Revoked),
             served = self.serve() => served,
         };
         match served {

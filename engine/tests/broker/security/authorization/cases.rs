@@ -155,7 +155,19 @@ fn deleting_a_user_closes_its_connections_even_if_it_is_created_again() {
     for mut connection in connections {
         connection.expect_closed();
     }
-    assert!(admin.text_user().call("FETCH t 0 1").starts_with("OK"), "the ACLs of a deleted user stay");
+    assert!(admin.text_user().call("FETCH t 0 1").starts_with("ERR Forbidden"), "its ACLs were deleted with it");
+}
+
+#[test]
+fn a_new_password_closes_the_connections_to_another_node() {
+    let ((first, files), mut admin) = start();
+    let second = start_node(&files, 2, Some(&first));
+    let elsewhere = Admin::connect(second.address());
+    let connections = [elsewhere.kafka_user().raw, elsewhere.text_user()];
+    admin.create_user();
+    for mut connection in connections {
+        connection.expect_closed();
+    }
 }
 
 #[test]

@@ -124,10 +124,16 @@ struct Admin {
 impl Admin {
     /// Logs in, and creates [`USER`] without any ACL.
     fn connect(address: SocketAddr) -> Self {
-        let (kafka, text) = (kafka_as(address, "admin", ADMIN_PASSWORD), text_as(address, "admin", ADMIN_PASSWORD));
-        let mut admin = Admin { address, kafka, text };
+        let mut admin = Admin::log_in(address);
         admin.create_user();
         admin
+    }
+
+    /// Logs in without setting the password of [`USER`], which would close its connections.
+    fn log_in(address: SocketAddr) -> Self {
+        let kafka = kafka_as(address, "admin", ADMIN_PASSWORD);
+        let text = text_as(address, "admin", ADMIN_PASSWORD);
+        Admin { address, kafka, text }
     }
 
     fn create_user(&mut self) {

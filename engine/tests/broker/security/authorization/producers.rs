@@ -118,7 +118,7 @@ fn a_batch_joins_only_a_transaction_of_its_own_transactional_id() {
 #[test]
 fn a_write_in_transaction_version_2_adds_only_what_its_user_may_add() {
     let mut users = Users::start();
-    Admin::connect(users.broker.address()).run(&["REGISTER u"]);
+    Admin::log_in(users.broker.address()).run(&["REGISTER u"]);
     let own = init(&mut users.other, "y");
     let mut write = |topic, id, (producer_id, epoch)| {
         let request = produce_request(topic, transactional_batch(&["x"], (producer_id, epoch, 0)), -1);
