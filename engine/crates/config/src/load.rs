@@ -17,7 +17,8 @@ use super::setting::{self, Assignment, Kind, Setting, Source};
 use super::validate::require;
 use super::{Config, ConfigError, Listed, Listing, command, dev, environment, file, memory};
 
-/// The port that Kafka's clients and tutorials assume.
+/// The port that Kafka's clients and tutorials assume. Only `--dev` takes it unasked, because clients that are meant
+/// for a local Kafka then write to this node.
 const KAFKA_PORT: u16 = 9092;
 /// If any of these settings is given, the node does not also listen on [`KAFKA_PORT`]. An operator who chooses ports
 /// may have assigned that one to another node, and one who chooses a host may have a firewall that covers only the
@@ -61,7 +62,7 @@ pub fn load(
     config.divide_memory(memory, counts_sockets).map_err(|error| attribute(&error, &merged))?;
 
     let has_ports = PORT_SETTINGS.iter().filter_map(|name| find(&merged, name)).any(|it| it.source != Source::Dev);
-    config.bootstrap_port = (!has_ports && !config.has_peers()).then_some(KAFKA_PORT);
+    config.bootstrap_port = (config.dev && !has_ports && !config.has_peers()).then_some(KAFKA_PORT);
     config.validate().map_err(|error| attribute(&error, &merged))?;
     config.listing = list(&settings, &merged);
     Ok(config)

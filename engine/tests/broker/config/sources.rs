@@ -38,17 +38,18 @@ fn without_any_source_the_defaults_apply() {
     let Config { memory_bytes, max_frame_bytes, max_connections, max_partitions, max_cursors, .. } = loaded;
     let derived =
         Config { memory_bytes, max_frame_bytes, max_connections, max_partitions, max_cursors, ..Config::default() };
-    let defaults = Config { bootstrap_port: Some(9092), budgets: loaded.budgets.clone(), ..derived };
+    let defaults = Config { budgets: loaded.budgets.clone(), ..derived };
     assert_eq!(format!("{loaded:?}"), format!("{defaults:?}"));
 }
 
 #[test]
-fn only_a_single_node_without_port_settings_takes_kafkas_port() {
+fn only_a_single_dev_node_without_port_settings_takes_kafkas_port() {
     assert_eq!(config("--dev", "", "").bootstrap_port, Some(9092));
-    assert_eq!(config("", "", "client-port = 9091").bootstrap_port, None);
+    assert_eq!(config("", "", "").bootstrap_port, None);
+    assert_eq!(config("--dev", "", "client-port = 9091").bootstrap_port, None);
     for flags in ["--insecure --client-host 0.0.0.0", "--listener a=127.0.0.1:1", "--peer-port 1", "--join 127.0.0.1:1"]
     {
-        assert_eq!(config(flags, "", "").bootstrap_port, None, "{flags}");
+        assert_eq!(config(&format!("--dev {flags}"), "", "").bootstrap_port, None, "{flags}");
     }
 }
 
