@@ -37,7 +37,8 @@ for QEMU_PAGESIZE in ${PAGES:-4096 16384 65536}; do
     "$WALRUS_BIN-cli" topic create moved
     seq -f %0500g 5000 | "$WALRUS_BIN-cli" produce moved
     stop KILL
-    start qemu-aarch64 "$arm" --data-dir "$WORK/data"
+    # QEMU does not pass on sock_diag, with which a node tells the users of its machine apart.
+    start qemu-aarch64 "$arm" --data-dir "$WORK/data" --insecure
     seq -f %0500g 5001 6000 | cli produce moved
     cli consume moved | cmp - <(seq -f %0500g 6000)
     stop TERM

@@ -24,6 +24,7 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use walrus_broker::Security;
 use walrus_common::platform::fd_limit;
+use walrus_common::platform::local_users::Refusal;
 use walrus_common::platform::net::{self, DetachedStream, TcpListener, TcpStream};
 use walrus_config::Config;
 use walrus_context::access::audit;
@@ -65,6 +66,8 @@ impl Https {
 pub(super) struct Client {
     pub host: IpAddr,
     pub is_tls: bool,
+    /// Set for a user of this machine who may have only the health checks and the metrics.
+    pub refusal: Option<Refusal>,
     seats: Arc<Budget>,
     seat: SetOnce<Reservation>,
 }
@@ -99,7 +102,8 @@ pub(super) async fn accept(
                 let acquired = slots.acquire(host).await;
                 let Ok(slot) = acquired.inspect_err(|lost| audit::login_failed(None, host, lost)) else { continue };
                 while connections.try_join_next().is_some() {}
-                let client = Client { host, is_tls: false, seats: Arc::clone(&seats), seat: SetOnce::new() };
+                let client =
+                    Client { host, is_tls: false, refusal: None, seats: Arc::clone(&seats), seat: SetOnce::new() };
                 connections.spawn_on(supervise(socket, slot, client, https.cloned(), admin.cloned()), login_runtime);
             }
             Err(error) => {
@@ -118,6 +122,10 @@ async fn supervise(
     admin: Option<Arc<Admin>>,
 ) {
     let Ok(socket) = net::attach(socket) else { return };
+    if let Some(admin) = &admin {
+        let Ok(checked) = slot.run(admin.users.check(&socket)).await else { return };
+        client.refusal = checked.err();
+    }
     let Ok(Some(stream)) = slot.run(secure(socket, client.host, &slot, https.as_ref())).await else { return };
     client.is_tls = stream.is_tls();
     let mut served = pin!(serve(stream, &client, admin.as_ref()));

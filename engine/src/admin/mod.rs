@@ -9,7 +9,8 @@
 //! | `/readyz` | 200 if the node serves requests and its replicas have caught up, otherwise 503 and the reason |
 //!
 //! The port is read-only, and listens on loopback unless `--admin-host` is set. In secure mode it uses TLS, and all but
-//! the health checks need a login and Describe on the cluster. Responses omit what the user may not describe.
+//! the health checks need a login and Describe on the cluster. Responses omit what the user may not describe. In open
+//! mode, all but the health checks and the metrics are only for the node's [`LocalUsers`].
 
 mod api;
 mod assets;
@@ -34,9 +35,10 @@ use walrus_broker::Broker;
 use walrus_broker::status::Status;
 use walrus_broker::status::node::readiness_problem;
 use walrus_client::protocol::status::{DAMAGE_NOTICE, TIERING_NOTICE};
+use walrus_common::platform::local_users::LocalUsers;
 use walrus_common::platform::net;
 use walrus_common::platform::net::TcpListener;
-use walrus_context::access::{Operation, Resource, Session, topic_of};
+use walrus_context::access::{Operation, Resource, Session, audit, topic_of};
 use walrus_context::budget::turns;
 use walrus_schemas::Registry;
 use walrus_security::PasswordCache;
@@ -48,6 +50,9 @@ use self::login::AuditedTokens;
 use self::routes::{Failure, Route};
 
 type Reply = Response<Full<Bytes>>;
+
+/// The owner of the seats that other users of the machine take for the metrics. As one owner, they cannot take all.
+const OTHER_USERS: &str = "other users";
 
 /// Opens the admin port at `host:port`.
 pub async fn listen(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
@@ -70,14 +75,28 @@ fn respond_while_starting(request: &Request<Incoming>) -> Reply {
 
 /// Serves the admin port until the last shutdown stage, so that operators can watch the node drain its clients.
 /// Requests in flight at that point are dropped.
-pub async fn run(listener: TcpListener, status: Arc<Status>, registry: Option<Registry>, login_runtime: Handle) {
+pub async fn run(
+    listener: TcpListener,
+    status: Arc<Status>,
+    registry: Option<Registry>,
+    users: LocalUsers,
+    login_runtime: Handle,
+) {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let api = Api::new(Arc::clone(&status), registry);
     let passwords = PasswordCache::default();
     let broker = Arc::clone(status.broker());
     let tokens = AuditedTokens::default();
-    let admin =
-        Arc::new(Admin { broker, status, api, passwords, tokens, is_loopback, request_runtime: Handle::current() });
+    let admin = Arc::new(Admin {
+        broker,
+        status,
+        api,
+        passwords,
+        tokens,
+        users,
+        is_loopback,
+        request_runtime: Handle::current(),
+    });
 
     let https = Https::of(admin.broker.security.as_ref(), &admin.broker.context.config);
     tokio::select! {
@@ -93,6 +112,7 @@ struct Admin {
     api: Api,
     passwords: PasswordCache,
     tokens: AuditedTokens,
+    users: LocalUsers,
     /// True if only this machine can connect.
     is_loopback: bool,
     /// The runtime on which responses are built. That can take long, and would delay logins if it ran on the login
@@ -119,7 +139,7 @@ impl Admin {
             _ => {
                 async {
                     let (session, route) = self.authorize(request, client).await?;
-                    client.take_seat(session.owner()).await;
+                    client.take_seat(if client.refusal.is_some() { Some(OTHER_USERS) } else { session.owner() }).await;
                     // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped, so the work ends with the
                     // request.
                     let this = Arc::clone(self);
@@ -170,6 +190,12 @@ impl Admin {
         require(Operation::Describe, Resource::Cluster)?;
 
         let route = Route::parse(request.uri())?;
+        if let Some(refusal) = &client.refusal
+            && route != Route::Metrics
+        {
+            audit::refused(client.host, refusal);
+            return Err(Failure(StatusCode::FORBIDDEN, refusal.to_string()));
+        }
         if !client.is_tls && self.needs_own_name(&route) && !names_this_machine(request) {
             if matches!(route, Route::Metrics) {
                 // Prometheus may scrape this machine under any host name, so do not reject the request. Serve only the

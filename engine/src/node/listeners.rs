@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use walrus_common::address::host_port;
 use walrus_common::collections::CollectOrdered;
+use walrus_common::platform::local_users::LocalUsers;
 use walrus_common::platform::net::{self, TcpListener};
 use walrus_config::{Config, ListenerConfig};
 use walrus_server::Listener;
@@ -14,18 +15,23 @@ use walrus_server::Listener;
 use super::NodeError;
 use crate::admin;
 
-/// Binds every listener of the configuration. There is at least one.
+/// Binds every listener of the configuration. There is at least one, and all serve the same users.
 pub(super) async fn bind(config: &Config) -> Result<Vec<Listener>, NodeError> {
     let flags = if config.listeners.is_empty() { "--client-host or --client-port" } else { "--listener" };
-    let mut listeners = Vec::new();
+    let mut listeners: Vec<Listener> = Vec::new();
     for listener in config.client_listeners() {
         let address = host_port(&listener.host, listener.port);
         let listen_error = |error| NodeError::Listen { flags, address: address.clone(), error };
         let socket = net::bind(&address).await.map_err(listen_error)?;
         let bound = socket.local_addr().map_err(listen_error)?;
         let advertised = listener.advertised(bound, config.peer_host());
+        let users = match listeners.first() {
+            Some(first) => first.users.clone(),
+            None if config.serves_only_own_users() => LocalUsers::own(bound).map_err(NodeError::UnknownUsers)?,
+            None => LocalUsers::default(),
+        };
         let ListenerConfig { name, plaintext, auth, .. } = listener;
-        listeners.push(Listener { name: name.into(), socket, bound, advertised, plaintext, auth });
+        listeners.push(Listener { name: name.into(), socket, bound, advertised, plaintext, auth, users });
     }
     if let Some(port) = config.bootstrap_port {
         listeners.extend(bind_alias(&listeners[0], port).await);
@@ -53,6 +59,7 @@ async fn bind_alias(listener: &Listener, port: u16) -> Option<Listener> {
                 socket,
                 bound,
                 advertised: listener.advertised.clone(),
+                users: listener.users.clone(),
                 ..*listener
             })
         }

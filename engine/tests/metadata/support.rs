@@ -87,6 +87,7 @@ impl MetadataCluster {
             peer_address: listener.local_addr().expect("the listener is bound").to_string(),
             listener: Some(listener),
             listener_runtime: LISTENER_RUNTIME.handle().clone(),
+            local_users: walrus_common::platform::local_users::LocalUsers::default(),
             tls: None,
             migrates_security: false,
             client_address: format!("client {node_id}"),

@@ -101,8 +101,8 @@ pub struct Config {
     /// Address to listen on for clients. Any but loopback requires --security-dir or --insecure.
     #[arg(long, value_name = "HOST", default_value_t = Config::default().client_host, help_heading = CLIENTS)]
     pub client_host: String,
-    /// Port for clients of both protocols; 0 picks a free port. A single node without settings for its ports also
-    /// listens on 9092, if that is free.
+    /// Port for clients of both protocols; 0 picks a free port. With --dev, a single node without settings for its
+    /// ports also listens on 9092, if that is free.
     #[arg(long, value_name = "PORT", default_value_t = Config::default().client_port, help_heading = CLIENTS)]
     pub client_port: u16,
     /// A further port of the first listener, which is opened only if it is free. It is not a setting; [`load`] sets it.
@@ -191,7 +191,8 @@ pub struct Config {
     /// which defaults to `security` in the data directory.
     #[arg(long, help_heading = SECURITY)]
     pub secure: bool,
-    /// Allow ports beyond loopback without secure mode. Anyone who can connect then has full control of the cluster.
+    /// Without secure mode, allow ports beyond loopback, and serve every user of this machine. Anyone who can connect
+    /// then has full control of the cluster.
     #[arg(long, help_heading = SECURITY)]
     pub insecure: bool,
     /// Also serve the nodes and clients of open mode, while secure mode is turned on with rolling restarts. Anyone who

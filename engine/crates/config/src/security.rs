@@ -24,6 +24,11 @@ impl Config {
         self.secure || self.security_dir.is_some()
     }
 
+    /// Returns true if the node has no logins, and must serve only root and its own user and group.
+    pub fn serves_only_own_users(&self) -> bool {
+        !self.is_secure() && !self.insecure && !self.dev
+    }
+
     fn validate_generated_security(&self) -> Result<(), ConfigError> {
         let only_for_tests = "prints the password, so it is only for tests; add --dev, or use --security-dir instead";
         require(self.dev, "--secure", only_for_tests)?;
@@ -112,7 +117,8 @@ fn require_loopback(host: &str, flag: &'static str) -> Result<(), ConfigError> {
             format!(
                 "{subject} is not a loopback address, and in open mode anyone who can connect can read and delete all \
                  data. Either add --security-dir DIR for TLS and logins (`walrus-cli cert` creates the directory), or \
-                 add --insecure if you trust the whole network"
+                 add --insecure if you trust the whole network. For a container, set WALRUS_SECURITY_DIR=DIR or \
+                 WALRUS_INSECURE=true"
             )
         }
     };

@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use walrus_common::platform::fd_limit;
+use walrus_common::platform::local_users::{LocalUsers, Refusal};
 use walrus_common::platform::net::{TcpListener, TcpStream};
 use walrus_common::types::NodeId;
 use walrus_security::login_slots::{LoginSlot, LoginSlots, SLOTS};
@@ -95,6 +96,7 @@ pub struct Acceptor {
     control_runtime: Handle,
     /// The addresses of other nodes that the operator has given.
     configured: Vec<String>,
+    users: LocalUsers,
     served: Served,
     shares: Shares,
     slots: LoginSlots,
@@ -128,6 +130,7 @@ impl Acceptor {
             peers,
             control_runtime: Handle::current(),
             configured,
+            users: LocalUsers::default(),
             served: Served::new(control_max),
             shares: Shares::new(descriptors.saturating_sub(control_max).max(DATA_MIN)),
             slots: LoginSlots::new(slots - for_nodes),
@@ -139,6 +142,12 @@ impl Acceptor {
             problems: Problems::default(),
         };
         (acceptor, incoming, PeerListener { accepted }, claimed)
+    }
+
+    /// Serves only these users of the machine.
+    #[must_use]
+    pub fn with_users(self, users: LocalUsers) -> Self {
+        Acceptor { users, ..self }
     }
 
     /// Accepts connections and performs their handshakes, until the future is dropped. Strangers can keep it busy, so
@@ -189,6 +198,10 @@ impl Acceptor {
     }
 
     async fn handle_connection(&self, socket: TcpStream, from: SocketAddr, slot: &LoginSlot) -> io::Result<()> {
+        self.users.check(&socket).await.map_err(|refusal| match refusal {
+            Refusal::Closed => io::Error::other(refusal),
+            _ => io::Error::new(io::ErrorKind::InvalidInput, refusal),
+        })?;
         let mut stream = self.peers.transport.accept(socket, slot).await?;
         let hello = handshake::receive(&mut stream).await?;
         let reply = self.reply_to(&hello);

@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use walrus_common::collections::CollectOrdered;
 use walrus_common::level::Levels;
 use walrus_common::platform::clock::Clock;
+use walrus_common::platform::local_users::LocalUsers;
 use walrus_common::platform::net;
 use walrus_common::platform::net::DetachedListener;
 use walrus_common::platform::random::{random_u64, random_u128};
@@ -83,6 +84,8 @@ pub struct Setup {
     pub listener: Option<DetachedListener>,
     /// Accepts connections and performs their handshakes, so that unauthenticated clients cannot delay the Raft thread.
     pub listener_runtime: Handle,
+    /// The users of this machine that the listener serves.
+    pub local_users: LocalUsers,
     /// The certificates for all connections between nodes. `None` in open mode.
     pub tls: Option<Tls>,
     /// True if a node with `tls` also serves the nodes and clients of open mode.
@@ -231,7 +234,7 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         let _entered = setup.listener_runtime.enter();
         let listener = net::attach_listener(listener);
         let listener = listener.map_err(|error| MetadataError::io("start the peer listener for", &setup.dir, error))?;
-        accepting.spawn(acceptor.run(listener));
+        accepting.spawn(acceptor.with_users(setup.local_users.clone()).run(listener));
     }
 
     let info = NodeInfo {

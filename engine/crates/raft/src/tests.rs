@@ -27,6 +27,7 @@ async fn start(root: &Path, node_id: u64, join: Vec<String>) -> (Metadata, PeerL
         peer_address: listener.local_addr().expect("is bound").to_string(),
         listener: Some(listener),
         listener_runtime: Handle::current(),
+        local_users: walrus_common::platform::local_users::LocalUsers::default(),
         tls: None,
         migrates_security: false,
         client_address: String::new(),

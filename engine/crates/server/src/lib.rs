@@ -39,6 +39,7 @@ pub mod text;
 mod throttle;
 
 use walrus_broker::status::Status;
+use walrus_common::platform::local_users::LocalUsers;
 use walrus_common::platform::net::{TcpListener, TcpStream};
 use walrus_config::Auth;
 use walrus_context::access::quotas;
@@ -66,6 +67,8 @@ pub struct Listener {
     /// The listener's options in secure mode.
     pub plaintext: bool,
     pub auth: Option<Auth>,
+    /// Whom it serves in open mode.
+    pub users: LocalUsers,
 }
 
 /// Accepts connections until shutdown, then gives them `DRAIN_TIMEOUT` to send their pending replies.

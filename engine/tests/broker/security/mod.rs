@@ -3,6 +3,8 @@
 mod admin_port;
 mod authorization;
 mod budgets;
+#[cfg(target_os = "linux")]
+mod local_users;
 mod login;
 mod manage;
 mod mirrors;

@@ -9,6 +9,7 @@ pub mod exec;
 pub mod fd_limit;
 #[cfg(target_os = "linux")]
 mod linux;
+pub mod local_users;
 #[cfg(target_os = "macos")]
 mod macos;
 pub mod memory;

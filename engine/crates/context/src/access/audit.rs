@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use walrus_common::platform::local_users::Refusal;
+use walrus_logging::OncePerMinute;
 use walrus_security::Principal;
 
 use super::line_limit::LineLimit;
@@ -124,6 +126,16 @@ pub fn login_failed(user: Option<&str>, host: IpAddr, reason: impl Display) {
     let user = user.map(clip);
     let reason = describe(reason);
     tracing::warn!(target: "audit", user, %host, ?reason, "failed to log in");
+}
+
+/// Records that a node without logins has refused a user of its machine. A refused client keeps reconnecting, so each
+/// user gets one line per minute.
+pub fn refused(host: IpAddr, refusal: &Refusal) {
+    static LINES: OncePerMinute = OncePerMinute::new(20);
+    FAILED_LOGINS.state.lock().total += 1;
+    if LINES.admit(refusal) {
+        tracing::warn!(target: "audit", %host, reason = ?refusal.to_string(), "refused a connection");
+    }
 }
 
 /// Records a denial, with the command that would allow the operation.

@@ -5,7 +5,7 @@
 //! ```text
 //!              │ on the login thread, within 10 s │ on the request threads
 //! ─────────────┼──────────────────────────────────┼───────────────────────────────────────
-//!  open mode   │                                  │ first request ──▶ admission
+//!  open mode   │                                  │ socket's user ──▶ first request ──▶ admission
 //!  auth=none   │ TLS                              │ first request ──▶ admission
 //!  auth=cert   │ TLS                              │ admission ──▶ first request
 //!  auth=sasl   │ TLS ──▶ SASL or AUTH ──▶ admission
@@ -26,9 +26,11 @@ use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use walrus_broker::Security;
+use walrus_common::platform::local_users::Refusal;
 use walrus_common::platform::net::{self, TcpStream};
 use walrus_config::Auth;
 use walrus_context::access::{Session, audit};
+use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_security::login_slots::{LoginSlot, SlotLost};
 use walrus_security::tls::DetachedStream;
 use walrus_security::{Principal, Stream};
@@ -71,7 +73,12 @@ pub(crate) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -
     // The error is ignored, because the connection still works without `TCP_NODELAY`, only with more latency.
     let _ = socket.set_nodelay(true);
     let Some(thread) = &port.thread else {
-        return admit_without_password(PendingClient::new(socket.into(), host, &port), None, slot).await;
+        let checked = port.users.check(&socket).await;
+        let client = PendingClient::new(socket.into(), host, &port);
+        return match checked {
+            Ok(()) => admit_without_password(client, None, slot).await,
+            Err(refusal) => slot.run(refuse(client, &refusal)).await.ok()?,
+        };
     };
     // Unlike a `JoinHandle`, a `JoinSet` aborts its task when it is dropped, so the login ends with this future.
     let mut task = JoinSet::new();
@@ -87,6 +94,14 @@ pub(crate) async fn admit(socket: TcpStream, slot: LoginSlot, port: Arc<Port>) -
             Some(Admitted { stream, session, seat, port, protocol, bytes, since: Instant::now(), abilities })
         }
     }
+}
+
+/// Ends the connection of a user whom this node does not serve. It waits for the first bytes, which tell the protocol
+/// of the reply, and which a TCP health check never sends.
+async fn refuse(mut client: PendingClient<'_>, refusal: &Refusal) -> Option<Admitted> {
+    let protocol = client.detect().await?;
+    audit::refused(client.host, refusal);
+    client.reject(protocol, &BrokerError::new(ErrorKind::Unauthenticated, refusal.to_string())).await
 }
 
 /// Does the part of the phase that needs cryptography. Runs on the login thread.

@@ -13,6 +13,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use walrus_broker::Broker;
 use walrus_broker::status::Status;
 use walrus_common::platform::fd_limit;
+use walrus_common::platform::local_users::LocalUsers;
 use walrus_config::Auth;
 use walrus_context::access::{Session, audit};
 use walrus_context::budget::Reservation;
@@ -62,6 +63,7 @@ pub struct Port {
     pub is_confidential: bool,
     pub(super) is_plaintext: bool,
     pub(super) auth: Auth,
+    pub(super) users: LocalUsers,
     /// `None` in open mode.
     pub(super) thread: Option<Handle>,
     slots: LoginSlots,
@@ -117,6 +119,7 @@ impl Port {
                 is_confidential: !is_plaintext || listener.bound.ip().to_canonical().is_loopback(),
                 is_plaintext,
                 auth: listener.auth.unwrap_or(Auth::Sasl),
+                users: listener.users.clone(),
                 thread: thread.cloned(),
                 slots: slots.with_own_pace(),
                 rates: Arc::clone(&rates),
@@ -156,7 +159,7 @@ impl Port {
         }
         let mut prefixes = self.broker.context.config.oauth_issuers.iter().map(|issuer| issuer.rules.prefix.as_str());
         let text = if metadata.access().borrow().users.contains_key(principal.name()) {
-            "the certificate has the name of a password user; delete that user, or issue another name"
+            "the certificate has the name of a password user; issue another name, or delete that user and its ACLs"
         } else if prefixes.any(|prefix| !prefix.is_empty() && principal.name().starts_with(prefix)) {
             "the certificate's name begins with the prefix of an --oauth-issuer; issue another name"
         } else {
