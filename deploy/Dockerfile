@@ -45,12 +45,13 @@ COPY --from=files /files/ /usr/local/
 RUN walrus-cli completions bash > /etc/walrus-cli.bash && echo '. /etc/walrus-cli.bash' >> /etc/bash.bashrc
 RUN groupadd --gid 10001 walrus && \
     useradd --uid 10001 --gid walrus --home-dir /var/lib/walrus --shell /usr/sbin/nologin walrus && \
-    install -d -m 750 -o walrus -g walrus /var/lib/walrus
+    install -d -m 750 -o walrus -g walrus /var/lib/walrus /etc/walrus/security
 # Kubernetes can enforce `runAsNonRoot` only for a numeric user.
 USER 10001:10001
 ENV WALRUS_DATA_DIR=/var/lib/walrus
 VOLUME /var/lib/walrus
 EXPOSE 6000 8091 9091
 ENTRYPOINT ["walrus"]
-# A published port reaches the broker only if it listens beyond loopback, which open mode allows only with --insecure.
-CMD ["--insecure", "--client-host", "[::]", "--admin-host", "[::]"]
+# A published port reaches the broker only if it listens beyond loopback, where other containers reach it too. It
+# therefore exits unless WALRUS_SECURITY_DIR or WALRUS_INSECURE is set.
+CMD ["--client-host", "[::]", "--admin-host", "[::]"]

@@ -7,6 +7,7 @@ records=$(seq 100)
 
 needs() { for tool; do command -v "$tool" > /dev/null || { echo "This test needs $tool." >&2; exit 1; }; done; }
 expect_records() { diff <(echo "$records") <(sort -n); }
+fails() { if "$@"; then echo "This should have failed: $*" >&2; exit 1; fi; }
 eventually() { for _ in $(seq 60); do "$@" &> /dev/null && return; sleep 1; done; "$@"; }
 
 # Installs, upgrades, removes and purges the package in a minimal Debian that runs systemd.
@@ -32,6 +33,13 @@ test_package() {
     inside kcat -P -b 127.0.0.1:9091 -t test <<< "$records"
     eventually inside journalctl --unit walrus --grep 'backend="io_uring"'
 
+    # Another user is served only as a member of the group.
+    inside useradd guest
+    fails inside runuser --user guest -- walrus-cli state test
+    eventually inside journalctl --unit walrus --grep 'usermod -aG'
+    inside usermod -aG walrus guest
+    inside runuser --user guest -- walrus-cli state test
+
     # An upgrade keeps the process and the edited configuration.
     pid=$(inside systemctl show --property MainPID walrus)
     echo 'rack = "edited"' >> "$root/etc/walrus/walrus.toml"
@@ -53,13 +61,20 @@ test_package() {
 test_compose() {
     needs docker kcat
     compose() { docker compose --project-name walrus-test --file $here/compose.yaml "$@"; }
-    trap 'compose down --volumes' EXIT
+    login=$(mktemp -d)
+    trap 'rm -r "$login"; compose down --volumes' EXIT
     compose up --build --wait
-    kcat -P -b localhost:9091 -t test <<< "$records"
+    fails docker run --rm walrus
+    fails kcat -L -b localhost:9091
+    for file in ca.pem admin.password; do compose cp "node1:/etc/walrus/security/$file" "$login"; done
+    secure=(-X security.protocol=SASL_SSL -X "ssl.ca.location=$login/ca.pem" -X sasl.mechanism=PLAIN
+        -X sasl.username=admin -X "sasl.password=$(< "$login/admin.password")")
+    compose exec --no-TTY node1 walrus-cli topic create test
+    kcat "${secure[@]}" -P -b localhost:9091 -t test <<< "$records"
     compose down
     compose up --wait
     compose run --rm --no-TTY --entrypoint walrus-cli node1 --addr node2:9091 consume test | expect_records
-    for port in 9091 9092 9093; do kcat -C -b localhost:$port -t test -e -q | expect_records; done
+    for port in 9091 9092 9093; do kcat "${secure[@]}" -C -b localhost:$port -t test -e -q | expect_records; done
 }
 
 # Runs the StatefulSet at the `restricted` Pod Security level, rolls it, and then replaces all pods at once.

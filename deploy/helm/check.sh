@@ -48,6 +48,7 @@ rejects external.address=a:9094 "needs {id}"
 rejects 'external.address=a-{id}:30090,external.type=NodePort' "in its port"
 rejects 'external.address=a:3009{id},external.type=NodePort,replicas=10' "above 65535"
 rejects 'external.address=a:3009{id},external.type=NodePort,external.sourceRanges[0]=10.0.0.0/8' LoadBalancer
+rejects 'allowedNamespaces[0]=*' allowedNamespaces
 rejects bucket.secret=a "need bucket.url"
 rejects metrics.podMonitor.secret=a "need metrics.podMonitor.enabled"
 rejects metrics.podMonitor.enabled=true "required in secure mode"

@@ -178,7 +178,10 @@ def test_secure(cluster: Cluster) -> None:
     it.expect_records()
     [policy] = cluster.get("/apis/networking.k8s.io/v1/namespaces/secure/networkpolicies")["items"]
     public = {port["port"] for rule in policy["spec"]["ingress"] if "from" not in rule for port in rule["ports"]}
-    assert public == {it.pods()[0].port(name) for name in ("client", "external", "admin")}, public
+    assert public == {it.pods()[0].port("external")}, public
+    inside = [{"port": it.pods()[0].port(name), "protocol": "TCP"} for name in ("client", "admin")]
+    monitoring = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
+    assert {"ports": inside, "from": [{"podSelector": {}}, monitoring]} in policy["spec"]["ingress"], policy
     passed("secure: an outside client produces and consumes through the load balancers")
 
     # `kubectl exec` needs a kubelet, so the commands for the pod go to a file.

@@ -16,5 +16,6 @@ metrics:
     enabled: true
     labels: {release: monitoring}
     secret: walrus-metrics
+allowedNamespaces: [monitoring]
 extraArgs: [--monitor-check-ms=1s]
 minReadySeconds: 5

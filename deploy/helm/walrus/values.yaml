@@ -62,8 +62,10 @@ metrics:
     # Required in secure mode: a Secret with the keys username, password and ca.pem.
     secret: ""
 
-# Admits only the nodes to the peer port, and everyone to the other ports.
+# Admits only the nodes to the peer port, and only the release's namespace to the client and admin ports.
 networkPolicy: true
+# The further namespaces that it admits to those two ports, such as those of your applications and of Prometheus.
+allowedNamespaces: []
 
 # Further flags of the broker, such as --topic-default=retention.ms=7d, and further variables.
 extraArgs: []

@@ -1,5 +1,6 @@
 {{- if .Values.networkPolicy -}}
-# Only nodes may reach the peer port. A listener that you add needs a policy for its port.
+# Only nodes may reach the peer port, and only the listed namespaces the client and admin ports. A listener that you add
+# needs a policy for its port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -17,5 +18,15 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "walrus.labels" . | nindent 14 }}
-    - ports: [{port: 9091}, {port: 8091}{{ if .Values.external.address }}, {port: 9094}{{ end }}]
+    - ports: [{port: 9091}, {port: 8091}]
+      from:
+        # The namespace of this policy.
+        - podSelector: {}
+        {{- range .Values.allowedNamespaces }}
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: {{ quote . }}}
+        {{- end }}
+    {{- if .Values.external.address }}
+    - ports: [{port: 9094}]
+    {{- end }}
 {{- end }}

@@ -47,11 +47,25 @@ fn a_node_points_out_that_the_default_retention_is_unlimited() {
     assert_eq!([notices(&[]), notices(&chosen[..1]), notices(&chosen[1..])], [1, 0, 0]);
 }
 
-#[test]
-fn the_broker_accepts_the_arguments_of_the_container_manifests() {
+fn arguments_of_the_image() -> Vec<String> {
     let image = include_str!("../../../../deploy/Dockerfile").rsplit_once("\nCMD ").expect("a command").1;
+    serde_json::from_str(image).expect("a JSON array")
+}
+
+#[test]
+fn the_image_exits_and_names_both_choices_until_one_is_made() {
+    let mut command = Command::new(binary());
+    let output = command.args(arguments_of_the_image()).arg("--check-config").output().expect("walrus runs");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(error.contains("WALRUS_SECURITY_DIR") && error.contains("WALRUS_INSECURE"), "{error}");
+    assert!(command.env("WALRUS_INSECURE", "true").output().expect("walrus runs").status.success());
+}
+
+#[test]
+fn the_container_manifests_have_valid_arguments_for_secure_mode() {
     let compose = include_str!("../../../../deploy/compose.yaml").split("command: >-").skip(1);
-    let mut all: Vec<Vec<String>> = vec![serde_json::from_str(image).expect("a JSON array")];
+    let mut all = vec![arguments_of_the_image()];
     for service in compose {
         all.push(service.split_whitespace().take_while(|word| *word != "ports:").map(str::to_owned).collect());
     }
@@ -64,7 +78,9 @@ fn the_broker_accepts_the_arguments_of_the_container_manifests() {
     all.push(pod.filter(|word| word.starts_with("--") && *word != "---").map(expand).collect());
     assert_eq!(all.len(), 5);
     for arguments in all {
-        let output = Command::new(binary()).args(&arguments).arg("--check-config").output().expect("walrus runs");
+        let mut command = Command::new(binary());
+        command.env("WALRUS_SECURITY_DIR", &secret);
+        let output = command.args(&arguments).arg("--check-config").output().expect("walrus runs");
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
 }
