@@ -190,7 +190,14 @@ struct LogConsumer {
 impl Consumer for LogConsumer {
     fn fetch(&mut self, wait: Duration, sink: &mut dyn FnMut(&[u8])) -> Result<usize, DriverError> {
         loop {
-            let records = self.topic.read(self.offset, self.fetch_bytes).map_err(failed)?;
+            let records = match self.topic.read(self.offset, self.fetch_bytes) {
+                // The records behind a gap are counted too, and `reported_loss` finds the gap.
+                Err(walrus_embedded::Error::Corrupt { offsets, .. }) if self.topic.gaps().contains(&offsets) => {
+                    self.offset = offsets.end;
+                    continue;
+                }
+                records => records.map_err(failed)?,
+            };
             records.iter().for_each(|(_, record)| sink(record));
             self.offset = records.next_offset();
             if !records.is_empty() || wait.is_zero() || !self.topic.wait_for(self.offset, wait).map_err(failed)? {

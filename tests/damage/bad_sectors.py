@@ -59,7 +59,7 @@ def check(cluster: Cluster, disk: BadDisk) -> None:
                 f"{topic} lacks {missing}, but reports {gaps}")
         missing_max = PLACES[topic.split("-")[1]][1] if len(cluster.nodes()) == 1 else 0
         require(len(missing) <= missing_max, f"{topic} has lost the intact records among {missing}")
-    cluster.run_cli("cluster", "accept-loss", "--yes")
+    cluster.accept_loss()
     status = lambda: cluster.run_cli("cluster", "status")
     wait_until(lambda: f"the cluster is healthy: {status().stdout}", lambda: status().returncode == 0, TIMEOUT_S)
     cluster.stop()

@@ -4,11 +4,12 @@ import json
 import os
 import signal
 import subprocess
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from scripts import local_cluster
@@ -88,6 +89,9 @@ class Cluster(local_cluster.Cluster):
     def run_cli(self, *arguments) -> subprocess.CompletedProcess:
         return self.run(self.cli, "--addr", self.addresses(), *arguments)
 
+    def accept_loss(self) -> None:
+        self.run_cli("cluster", "accept-loss", "--yes")
+
     def verify(self, node: Node) -> subprocess.CompletedProcess:
         return self.run(self.walrus, "verify", node.data)
 
@@ -144,9 +148,13 @@ class Writer:
 
 
 class Reader:
-    """A `read_committed` consumer of whole topics. `records` has each topic's values by offset."""
+    """A `read_committed` consumer of whole topics. `records` has each topic's values by offset.
 
-    def __init__(self, cluster: Cluster, topics):
+    It calls `when_stopped` when it gets the error of lost records. The default accepts the loss.
+    """
+
+    def __init__(self, cluster: Cluster, topics, when_stopped: Callable[[], None] | None = None):
+        self.when_stopped = when_stopped or cluster.accept_loss
         settings = {"group.id": "reader", "enable.auto.commit": False, "auto.offset.reset": "error",
                     "fetch.wait.max.ms": 100, "fetch.error.backoff.ms": 100}
         self.consumer = Consumer(cluster.config(settings))
@@ -154,9 +162,12 @@ class Reader:
         self.records: dict[str, dict[int, bytes]] = {topic: {} for topic in topics}
 
     def has_seen(self, values: set[bytes]) -> bool:
-        for message in self.consumer.consume(10_000, 0.1):
+        messages = self.consumer.consume(10_000, 0.1)
+        for message in messages:
             if not message.error():
                 self.records[message.topic()][message.offset()] = message.value()
+        if any((error := message.error()) and error.code() == KafkaError.INVALID_MSG for message in messages):
+            self.when_stopped()
         return values <= {value for records in self.records.values() for value in records.values()}
 
     def __enter__(self):

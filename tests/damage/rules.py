@@ -37,6 +37,8 @@ class Cell:
         self.victim = self.cluster.nodes()[0]
         self.paths: list[Path] = []
         self.remedy = ""
+        # The gaps that an operator has accepted, as topics and offsets.
+        self.accepted: set[tuple[str, int]] = set()
 
     def run(self) -> Outcome | None:
         """Returns None if there is nothing to damage. Raises `Problem` if a rule is."""
@@ -174,6 +176,26 @@ class Cell:
             self.remedy = "accept loss"
             done = self.cluster.run_cli("topic", "repair", "tiered", "--accept-loss")
             require(done.returncode == 0, f"`topic repair --accept-loss` fails: {done.stderr}")
+            self.accepted |= {gap for gap in self.lost_offsets() if gap[0] == "tiered"}
+
+    def lost_offsets(self) -> set[tuple[str, int]]:
+        """Returns the topic and the first offset of each gap that is known to have had records."""
+        gaps = {topic: self.cluster.state(topic)["possible_loss"] for topic in TOPICS}
+        return {(topic, gap["from"]) for topic in TOPICS for gap in gaps[topic] if gap["exact"]}
+
+    def require_stopped(self, reader: Reader) -> bool:
+        """Fails if the reader has passed a loss that is not accepted. Returns true if there is such a loss."""
+        losses = self.lost_offsets() - self.accepted
+        for topic, offset in losses:
+            require(max(reader.records[topic], default=-1) < offset, f"a consumer passes the lost {offset} of {topic}")
+        return bool(losses)
+
+    def accept_loss(self, reader: Reader) -> None:
+        if self.require_stopped(reader):
+            status = self.cluster.run_cli("cluster", "status")
+            require(status.returncode != 0 and "accept-loss" in status.stdout, "`cluster status` hides a loss")
+        self.cluster.accept_loss()
+        self.accepted |= self.lost_offsets()
 
     def write_and_read(self) -> dict[str, dict[int, bytes]]:
         writer = Writer(self.cluster)
@@ -184,8 +206,9 @@ class Cell:
         self.new_offsets = {topic: writer.offsets[value] for topic, value in values.items()}
         for topic, offset in self.new_offsets.items():
             require(offset >= self.fixture.end(topic), f"offset {offset} of {topic} is used again")
-        with Reader(self.cluster, TOPICS) as reader:
+        with Reader(self.cluster, TOPICS, lambda: self.accept_loss(reader)) as reader:
             self.until("a consumer reaches the new records", lambda: reader.has_seen(set(values.values())))
+            self.require_stopped(reader)
             return reader.records
 
     def missing_from(self, topic: str, found: dict[int, bytes], destroyed: set[int], where: str) -> list[int]:
@@ -209,7 +232,8 @@ class Cell:
                 is_reported = any(gap["from"] < needed.stop and needed.start < gap["next"] for gap in gaps)
                 require(is_reported, f"offset {offset} of {topic} is lost without a gap")
             has_gap, lost = has_gap or bool(gaps), lost + len(missing)
-        require(not has_gap or self.cluster.run_cli("cluster", "status").returncode, "`cluster status` hides a gap")
+        if has_gap and not self.accepted:
+            require(self.cluster.run_cli("cluster", "status").returncode != 0, "`cluster status` hides a gap")
         return has_gap, lost
 
     def check_background_work(self, destroyed: dict[str, set[int]]) -> None:

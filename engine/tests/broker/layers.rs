@@ -21,7 +21,7 @@ const PARTITIONS: &[&str] = &[
     "deferred_fsync fsync rpc",
     "read/for_peers",
     "read/replicas",
-    "read/local",
+    "read/local read/losses",
     "read/request",
     "rpc/messages",
     "rpc/transactions",

@@ -36,6 +36,7 @@ impl Broker {
         for chunk in partitions.chunks(COMMAND_PARTITIONS_MAX) {
             metadata.propose(Command::AcceptLosses { partitions: chunk.to_vec() }).await?;
         }
+        self.log.wait_reconciled().await;
         Ok(names)
     }
 }

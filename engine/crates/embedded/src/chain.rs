@@ -164,6 +164,15 @@ impl Chain {
         Ok(self.at(self.sealed.partition_point(|sealed| sealed.entry.end_offset() <= offset)))
     }
 
+    /// Returns the gap that `offset` is in, if all its offsets have had records. The offsets that are skipped after a
+    /// restart of the machine are no such gap: they are the unused part of a reservation, which is far longer.
+    pub(crate) fn lost_at(&self, offset: u64) -> Option<Range<u64>> {
+        let position = self.sealed.partition_point(|sealed| sealed.entry.end_offset() <= offset);
+        let start = position.checked_sub(1).map_or(self.start_offset, |before| self.at(before).end_offset());
+        let gap = start..self.at(position).base_offset;
+        (gap.contains(&offset) && gap.end - gap.start < SEGMENT_OFFSETS_MAX / 2).then_some(gap)
+    }
+
     /// Returns the segment at `position`, where the open one follows the sealed ones.
     pub(crate) fn at(&self, position: usize) -> &SegmentEntry {
         self.sealed.get(position).map_or(&self.open, |sealed| &sealed.entry)

@@ -67,15 +67,24 @@ impl Topic {
         Appender::new(self.clone(), self.chain().open.clone())
     }
 
-    /// Reads consecutive records from `offset`, or from the end of the [gap](Topic::gaps) that it is in. Returns up to
+    /// Reads consecutive records from `offset`, or from the end of the [skipped offsets](Topic::gaps). Returns up to
     /// `max_bytes`, but always at least one record unless the topic has no more. Continue at [`Records::next_offset`].
     ///
     /// # Errors
     /// [`Error::OutOfRange`] if `offset` is below the start offset or above the end offset, [`Error::Corrupt`] if the
-    /// first record is damaged, [`Error::Storage`] if its file cannot be read, and [`Error::Closed`] or
+    /// first record is damaged or lost, [`Error::Storage`] if its file cannot be read, and [`Error::Closed`] or
     /// [`Error::Deleted`].
     pub fn read(&self, offset: u64, max_bytes: usize) -> Result<Records, Error> {
         let SegmentEntry { segment, base_offset } = self.chain().find(offset)?.clone();
+        if offset < base_offset
+            && let Some(offsets) = self.chain().lost_at(offset)
+        {
+            return Err(Error::Corrupt {
+                offsets,
+                reason: "their segment file is missing or was cut short".to_owned(),
+            });
+        }
+
         let first_offset = offset.max(base_offset);
         match segment.read(first_offset - base_offset, u64::MAX, max_bytes) {
             Ok(batches) => {
@@ -142,7 +151,7 @@ impl Topic {
     ///
     /// With [`Durability::PageCache`](crate::Durability::PageCache), every topic gets a gap if the machine restarts
     /// without the log having been closed. The log cannot tell how many records were lost, if any, so it skips up to
-    /// 2³² offsets. A missing segment file also leaves a gap.
+    /// 2³² offsets. Reads pass that gap. A segment file that is missing or cut short also leaves one, in which they fail.
     pub fn gaps(&self) -> Vec<Range<u64>> {
         self.chain().gaps()
     }

@@ -30,6 +30,7 @@ pub(crate) fn follow(
         chain.log_start_offset = info.first_offset();
         chain.evicted = Evicted::of(info);
         chain.gaps.clone_from(&info.lost);
+        chain.has_open_loss = info.has_open_loss();
         chain.transactions = info.transactions;
         chain.losses = info.losses;
         chain.swaps = info.compaction.swaps;

@@ -13,7 +13,7 @@
 //! | sealing, another node is the recoverer | keep the local replica open so that it can be fenced |
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +61,8 @@ struct Seen {
     /// The number of applied commands.
     commands: u64,
     chains: HashMap<PartitionId, ChainVersion>,
+    /// The partitions with an open loss.
+    open_losses: HashSet<PartitionId>,
 }
 
 /// What changed since the last pass.
@@ -174,8 +176,10 @@ fn report_outdated_routes(log: &Log, mut reconciled: PartitionsVersion) {
 fn changes(state: &State, seen: &mut Seen) -> Changes {
     let before = std::mem::replace(&mut seen.commands, state.commands);
     // The change log also lists changes that need no action here, such as the move of a cursor. `info.changed` advances
-    // only if the chain or the topic's settings have changed, so it filters those out.
-    let has_changed = |info: &PartitionInfo| before == 0 || info.changed > before;
+    // only if the chain or the topic's settings have changed, so it filters those out. Accepting a loss changes neither.
+    let has_changed = |info: &PartitionInfo| {
+        before == 0 || info.changed > before || info.has_open_loss() != seen.open_losses.contains(&info.id)
+    };
     let mut partitions = Vec::new();
     let mut gone = Vec::new();
     for id in state.partitions.changed_since(&mut seen.partitions, seen.chains.keys()) {
@@ -194,6 +198,11 @@ fn changes(state: &State, seen: &mut Seen) -> Changes {
         let scanned = state.partitions.values().filter(|info| has_changed(info)).count();
         assert_eq!((partitions.len(), seen.chains.len()), (scanned, state.partitions.len()), "a change was missed");
     }
+
+    for id in gone.iter().chain(partitions.iter().map(|changed| &changed.info.id)) {
+        seen.open_losses.remove(id);
+    }
+    seen.open_losses.extend(partitions.iter().filter(|it| it.info.has_open_loss()).map(|it| it.info.id));
     Changes { partitions, gone }
 }
 

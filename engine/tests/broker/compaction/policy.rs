@@ -98,6 +98,9 @@ fn a_corrupt_record_without_another_replica_becomes_a_gap_and_compaction_goes_on
     set(&mut client, "min.compaction.lag.ms", "0");
     compact(&mut client);
     eventually("the gap is recorded", || broker.client().json("STATE t")["possible_loss"][0]["from"] == 2);
+    // What compaction writes in place of the lost record must not lead a consumer past it.
+    eventually("compaction has removed the first records", || client.fetch("t", 0, 0).error_code == 2);
+    assert_eq!(broker.client().json("CLUSTER accept-loss"), serde_json::json!(["t"]));
     wait_for_offsets(&mut client, &[5, 6, 7, 8]);
 }
 

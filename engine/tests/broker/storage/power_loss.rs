@@ -120,7 +120,7 @@ fn the_gap_after_a_reboot_is_small_but_covers_every_acknowledged_record() {
 }
 
 #[test]
-fn a_lost_sealed_segment_is_skipped_and_reported_with_exact_offsets() {
+fn a_lost_sealed_segment_is_reported_with_exact_offsets_and_skipped_once_that_is_accepted() {
     let dir = tempfile::tempdir().expect("temp dir");
     let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
     let mut client = RawClient::connect(broker.address);
@@ -138,6 +138,11 @@ fn a_lost_sealed_segment_is_skipped_and_reported_with_exact_offsets() {
         "EMPTY" => true,
         // Reads are rejected until the node has established that no replica has the records.
         rejection if rejection.starts_with("ERR NotReady") => false,
+        rejection if rejection.starts_with("ERR Corrupt") => {
+            assert_eq!(left.len(), 50, "{rejection}");
+            client.json("CLUSTER accept-loss");
+            false
+        }
         record => {
             left.push(record.strip_prefix("OK ").expect("a record").to_owned());
             false
@@ -160,7 +165,8 @@ fn a_consumer_reaches_the_end_before_a_gap_and_an_open_transaction_behind_it() {
     std::fs::remove_file(&segment_files(broker.dir.path())[1]).expect("removable");
     broker.restart();
     let mut client = Client::connect(&broker);
-    eventually("the gap is recorded", || client.fetch("t", 2, 0).error_code == 0);
+    eventually("the gap is recorded", || client.fetch("t", 2, 0).error_code == 2);
+    broker.client().json("CLUSTER accept-loss");
     assert_eq!(read_to_end(&mut client, 0, READ_COMMITTED, 1), [Seen::Record(0), Seen::Record(1)]);
     Producer::new(&broker, "p").send(&["open"]);
     assert_eq!(read_to_end(&mut client, 1, READ_COMMITTED, 1), [Seen::Record(1), Seen::Marker(3)]);

@@ -147,19 +147,12 @@ fn a_missing_object_is_named_and_costs_only_itself_once_its_loss_is_accepted() {
     tiered.assert_readable(20..35);
     eventually("the bucket states the gap", || restore("--check").0 == Some(0));
 
-    // What the CLI and the console make of the gap.
-    let status = command(&tiered.broker, "cluster status").output().expect("walrus-cli runs");
-    let text = String::from_utf8_lossy(&status.stdout);
-    let lines: Vec<&str> = text.lines().map(str::trim).collect();
-    assert!(
-        lines[0].starts_with("degraded: ") && lines[2].starts_with("see docs/") && text.contains(" ready "),
-        "{text}"
-    );
+    // The console counts the gap, which needs no second consent.
     let page = crate::admin::get(tiered.broker.admin_address().expect("has an admin port"), "/status.json").2;
     let page: Value = serde_json::from_str(&page).expect("is JSON");
     let totals =
         ["data_loss_events", "under_replicated_partitions", "under_replicated_segments"].map(|name| &page[name]);
     assert_eq!((json!(totals), page["remote_bytes_total"].as_u64() > Some(0)), (json!([1, 0, 0]), true));
-    assert_eq!(json(&tiered.broker, "cluster accept-loss")["accepted"], json!(["t"]));
-    assert_eq!(attempt(&tiered.broker, "cluster status").0, Some(0));
+    assert_eq!(json(&tiered.broker, "cluster accept-loss")["accepted"], json!([]));
+    eventually("the cluster is healthy", || attempt(&tiered.broker, "cluster status").0 == Some(0));
 }

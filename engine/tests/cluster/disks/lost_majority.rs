@@ -57,7 +57,13 @@ fn records_of(cluster: &Cluster, id: u64, topic: &str) -> Vec<(u64, String)> {
     loop {
         let from = all.last().map_or(0, |(offset, _)| offset + 1);
         let more: Vec<_> = eventually("the records are readable", || {
-            let fetched = client.fetch(topic, from, 100, 1 << 20, Duration::ZERO).ok()?;
+            let fetched = match client.fetch(topic, from, 100, 1 << 20, Duration::ZERO) {
+                Ok(fetched) => fetched,
+                Err(error) => {
+                    walrus_testkit::cluster::pass_loss(&mut client, &error);
+                    return None;
+                }
+            };
             let values = fetched.records.iter().map(|value| String::from_utf8_lossy(value).into_owned());
             Some((fetched.first_offset()..).zip(values).collect())
         });

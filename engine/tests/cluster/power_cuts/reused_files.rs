@@ -10,7 +10,7 @@ use std::time::Duration;
 use walrus_client::{Client, ClientConfig};
 use walrus_common::types::Durability;
 use walrus_faults::DiskCache;
-use walrus_testkit::cluster::{Cluster, client_config, is_transient};
+use walrus_testkit::cluster::{Cluster, client_config, is_transient, pass_loss};
 use walrus_testkit::eventually;
 use walrus_testkit::timing::{BALANCER, FAILOVER};
 
@@ -155,7 +155,7 @@ impl Topic {
                 Ok(fetched) => fetched,
                 Err(error) => {
                     let has_expired = cluster.state(1, &name)["first_offset"] != first_offset;
-                    assert!(is_transient(&error) || has_expired, "{name}: {error}");
+                    assert!(is_transient(&error) || has_expired || pass_loss(&mut client, &error), "{name}: {error}");
                     continue;
                 }
             };

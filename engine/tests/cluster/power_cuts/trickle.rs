@@ -97,7 +97,13 @@ impl Partition {
         let mut records: Vec<(u64, u64)> = Vec::new();
         loop {
             let from = records.last().map_or(0, |(offset, _)| offset + 1);
-            let fetched = client.fetch(&self.name, from, 10_000, 1 << 20, Duration::ZERO).ok()?;
+            let fetched = match client.fetch(&self.name, from, 10_000, 1 << 20, Duration::ZERO) {
+                Ok(fetched) => fetched,
+                Err(error) => {
+                    walrus_testkit::cluster::pass_loss(client, &error);
+                    return None;
+                }
+            };
             let before = records.len();
             for (offset, bytes) in fetched.with_offsets() {
                 records.push((offset, String::from_utf8_lossy(bytes).parse().expect("a number")));

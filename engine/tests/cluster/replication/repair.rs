@@ -161,3 +161,49 @@ fn a_large_segment_is_copied_from_the_replica_in_the_same_rack() {
     assert!(read_by_near_node(&cluster) - before > written / 2, "the copy has come from the other rack");
     ack_log.check(&read_all(&cluster, 3, &topic));
 }
+
+#[test]
+fn every_node_stops_readers_at_a_batch_that_all_replicas_have_lost() {
+    let mut cluster = start(3, &[FAILOVER, "--max-segment-entries", "10"]);
+    cluster.register("t", &["replicas=2", "rotate=never"]);
+    for index in 0..25 {
+        eventually("a record is stored", || {
+            cluster.client(1).put("t", format!("record {index:02}").as_bytes()).is_ok()
+        });
+    }
+    cluster.wait_fully_replicated(1);
+    cluster.ids().into_iter().for_each(|id| cluster.node_mut(id).stop());
+    for path in cluster.ids().into_iter().flat_map(|id| segment_files(&cluster, id)) {
+        let mut bytes = std::fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(9).take(64 << 10).position(|window| window == b"record 04") {
+            bytes[at] ^= 1;
+            std::fs::write(&path, bytes).unwrap();
+        }
+    }
+    cluster.ids().into_iter().for_each(|id| spawn(&mut cluster, id));
+    cluster.wait_healthy();
+
+    // Follows the records from the start, and returns the error at the end of them.
+    let read = |id| {
+        let mut client = cluster.client(id);
+        let mut offset = 0;
+        loop {
+            match client.fetch("t", offset, 100, 1 << 20, std::time::Duration::ZERO) {
+                Ok(fetched) => {
+                    assert_eq!(fetched.first_offset(), offset, "node {id} has skipped records");
+                    assert!(!fetched.records.is_empty(), "node {id} has reached the end");
+                    offset = fetched.next_offset;
+                }
+                Err(error) => return error.to_string(),
+            }
+        }
+    };
+    for id in cluster.ids() {
+        eventually("the reader stops at the loss", || read(id).contains("cluster accept-loss"));
+    }
+
+    eventually("the loss is accepted", || cluster.client(1).accept_loss().is_ok());
+    for id in cluster.ids() {
+        assert!(read_all(&cluster, id, "t").len() >= 24);
+    }
+}

@@ -82,6 +82,7 @@ pub fn read_all(cluster: &Cluster, node: u64, topic: &str) -> Vec<Vec<u8>> {
                     offset = fetched.next_offset;
                 }
                 Err(error) => {
+                    walrus_testkit::cluster::pass_loss(&mut client, &error);
                     last_error = Some(error);
                     return false;
                 }

@@ -92,6 +92,11 @@ impl TransactionalLoad {
     pub fn finish(mut self, cluster: &Cluster) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         self.threads.drain(..).for_each(|thread| thread.join().expect("a client has failed"));
+        let names: Vec<String> = self.clients.history().partitions.iter().map(|it| it.name.clone()).collect();
+        if names.iter().any(|name| cluster.reported_loss(name).is_some()) {
+            let accept = || cluster.client(cluster.running()[0]).accept_loss().is_ok();
+            eventually("readers may pass the lost records", accept);
+        }
         if let Some(queue) = &self.queue {
             block_on(queue.drain());
         }

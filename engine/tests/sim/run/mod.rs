@@ -188,7 +188,9 @@ impl Run {
             self.latecomers.clone(),
             self.groups.clone(),
         );
+        let operator = status::release_readers(Rc::clone(&self.shared));
         self.sim.client(CLIENTS, async move {
+            tokio::task::spawn_local(operator);
             load.await;
             Ok(())
         });

@@ -13,13 +13,14 @@ use walrus_client::protocol::status::{Problem, ProblemKind, Severity};
 use walrus_client::protocol::{Reply, Request};
 use walrus_common::sim::{self, trace};
 use walrus_common::types::TopicSettings;
+use walrus_metadata::sim::replicas;
 
 use super::{PROGRESS_TIMEOUT, Run, TICK};
 use crate::client::Client;
 use crate::cluster::Loss;
 use crate::configure::alter;
 use crate::disk::DiskFault;
-use crate::load::pause;
+use crate::load::{Shared, pause};
 use crate::plan::LastingFault;
 
 const TOPIC: &str = "watched";
@@ -137,6 +138,18 @@ async fn watch(seen: Rc<Seen>) {
         seen.problems.replace(problems);
         seen.asked_at.set(asked_at);
         pause(300, 500).await;
+    }
+}
+
+/// Accepts the losses at which readers stop. It sends nothing while there is none.
+pub(super) async fn release_readers(shared: Rc<Shared>) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        if replicas::stops_readers()
+            && let Ok(mut client) = Client::connect(shared.any_node()).await
+        {
+            drop(client.call(&Request::ClusterAcceptLoss).await);
+        }
     }
 }
 

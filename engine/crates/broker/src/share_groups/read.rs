@@ -209,7 +209,8 @@ impl Reading<'_> {
             self.skip_to(base);
             let is_aborted = header.is_transactional() && outcomes.is_aborted(header.producer().id, self.found.end);
             if header.visible_count() == 0 || is_aborted && !injected_bugs::is_on(Bug::AbortedRecordAcquired) {
-                self.skip_to(base + header.span());
+                // An empty batch can reach into lost records, at which the read has stopped.
+                self.skip_to(records.next_offset.min(base + header.span()));
             } else if base < earlier_end || !self.add_batch(&header, batch).await.map_err(undecodable)? {
                 // Stop if the batch is not needed or does not fit, or if it overlaps the previous read. An overlap is
                 // possible if compaction has rewritten the batches in between, and must not appear in a response.

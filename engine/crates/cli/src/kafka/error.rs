@@ -75,6 +75,9 @@ fn describe(code: ResponseError, message: Option<&str>) -> String {
     }
     let hint = match code {
         ResponseError::SaslAuthenticationFailed => CHECK_LOGIN,
+        ResponseError::CorruptMessage => {
+            "; if `walrus-cli cluster status` reports lost records, `cluster accept-loss` lets readers pass them"
+        }
         _ if name.ends_with("AUTHORIZATION_FAILED") => ADD_ACL,
         _ => "",
     };

@@ -236,7 +236,10 @@ fn damage_and_missing_files_are_reported_and_move_no_offset() {
     let log = Log::open(dir.path(), small()).unwrap();
     let topic = log.topic("t").unwrap();
     assert_eq!(topic.gaps(), [10..20, 30..35]);
-    assert_eq!(topic.read(12, 1 << 20).unwrap().iter().map(|(offset, _)| offset).collect::<Vec<_>>(), [20, 21, 22]);
+    for (offset, lost) in [(10, 10..20), (12, 10..20), (30, 30..35)] {
+        assert!(matches!(topic.read(offset, 1 << 20), Err(Error::Corrupt { offsets, .. }) if offsets == lost));
+    }
+    assert_eq!(topic.read(20, 1 << 20).unwrap().iter().map(|(offset, _)| offset).collect::<Vec<_>>(), [20, 21, 22]);
     assert!(matches!(topic.read(23, 1 << 20), Err(Error::Corrupt { offsets, .. }) if offsets == (23..24)));
     assert_eq!(topic.read(24, 1 << 20).unwrap().next_offset(), 30);
     assert_eq!(topic.append(b"x").unwrap(), 35);

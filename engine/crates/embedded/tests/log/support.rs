@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use walrus_embedded::{Options, Topic};
+use walrus_embedded::{Error, Options, Topic};
 
 /// Returns options with segments of ten records, and without a background fsync of open segments.
 pub fn small() -> Options {
@@ -25,7 +25,13 @@ pub fn fill(topic: &Topic, count: u64) {
 pub fn offsets(topic: &Topic) -> Vec<u64> {
     let (mut found, mut next) = (Vec::new(), topic.start_offset());
     while next < topic.end_offset() {
-        let records = topic.read(next, 500).unwrap();
+        let records = match topic.read(next, 500) {
+            Err(Error::Corrupt { offsets, .. }) if topic.gaps().contains(&offsets) => {
+                next = offsets.end;
+                continue;
+            }
+            records => records.unwrap(),
+        };
         assert_eq!(records.iter().count(), records.len());
         for (offset, bytes) in records.iter() {
             assert_eq!(bytes, record(offset));

@@ -40,6 +40,8 @@ pub struct ReplicaTracker {
     deposed: Option<NodeId>,
     /// The start and end of every gap that a partition has had. The metadata forgets those that retention has passed.
     gaps: BTreeSet<(PartitionId, u64, u64)>,
+    /// Readers stop at the lost records of some partition.
+    stops_readers: bool,
     broken: Option<String>,
 }
 
@@ -96,9 +98,13 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
                 | Command::RecordLoss { .. }
                 | Command::RecordGap { .. }
                 | Command::RecordEvictedLoss { .. }
+                | Command::RecordAbortedByLoss { .. }
+                | Command::AcceptLosses { .. }
                 | Command::Trim { .. }
                 | Command::Compact { .. }
         ) {
+            tracker.stops_readers =
+                state.partitions.values().any(|it| it.has_open_loss() && it.lost.iter().any(|loss| loss.exact));
             tracker.replica_sets = replica_sets(state);
             // A segment that has been replaced or deleted since its change has no files left to check.
             tracker.changes.retain(|change| tracker.replica_sets.contains_key(&change.spec.uid));
@@ -155,6 +161,11 @@ pub fn take_replica_set_changes() -> Vec<ReplicaSetChange> {
 /// Returns the leader of a segment that was sealed since the last call. That node may not have applied the seal yet.
 pub fn take_deposed() -> Option<NodeId> {
     TRACKER.with_borrow_mut(|tracker| tracker.deposed.take())
+}
+
+/// Returns true if readers stop at lost records until an operator accepts the loss.
+pub fn stops_readers() -> bool {
+    TRACKER.with_borrow(|tracker| tracker.stops_readers)
 }
 
 /// Returns all offsets that a partition has ever reported as lost. The ranges may overlap.

@@ -202,7 +202,7 @@ async fn read_ahead(
         // Skip records that retention has deleted.
         let offset = offset.max(partition.offsets().log_start_offset);
         let batches = ReadRequest::batches(offset, u64::MAX, READ_AHEAD_BYTES);
-        let request = ReadRequest { reply_bytes_max, format: RecordFormat::Plain, ..batches };
+        let request = ReadRequest { reply_bytes_max, format: RecordFormat::Plain, stops_at_loss: true, ..batches };
         return match node.log.read(partition, request).await {
             Ok(ReadResult { records, .. }) => {
                 // Skipping only a gap does not count as progress. The cursor stays before a gap until there is a record

@@ -77,7 +77,8 @@ async fn check(log: &Arc<Log>, id: PartitionId, attempt: Attempt) {
         Attempt::Read { offset, format, reads_committed } => {
             let isolation = if reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
             let reply_bytes_max = log.context.config.readable_bytes_max();
-            let request = ReadRequest { reply_bytes_max, format, isolation, ..ReadRequest::batches(offset, 1, 1) };
+            let batches = ReadRequest::batches(offset, 1, 1);
+            let request = ReadRequest { reply_bytes_max, format, isolation, stops_at_loss: true, ..batches };
             drop(log.read(&partition, request).await.and_then(|read| log.require_sendable(&partition, request, read)));
         }
         Attempt::Write { high_watermark } => log.check_writable(&partition, high_watermark.is_none()),

@@ -1,6 +1,7 @@
 //! A partition's chain of segments, and the state that must change together with it.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use tokio::time::Instant;
 use walrus_common::counts::skip_gaps;
@@ -150,6 +151,8 @@ pub struct Chain {
     pub evicted: Option<Box<Evicted>>,
     /// See [`walrus_metadata::state::PartitionInfo::lost`].
     pub gaps: Vec<Loss>,
+    /// See [`walrus_metadata::state::PartitionInfo::has_open_loss`].
+    pub has_open_loss: bool,
     pub log_start_offset: Offset,
     pub writing: AppendState,
     /// This node may move the partition's cursors. Cleared when a rollover collects their final positions.
@@ -204,13 +207,21 @@ impl Chain {
         let readable_end = last.end_offset();
         let committed = last.segment.as_ref().map_or(0, Segment::committed);
         let sealed_end = self.end_before(self.segments.len() - 1).unwrap_or_default();
+        // A reader that goes up to the end must meet the lost records, even if none follows them.
+        let lost_end = self.unaccepted_losses().next_back().map_or_default(|lost| lost.end);
         Offsets {
             log_start_offset: self.log_start_offset,
             high_watermark: readable_end.max(last.base_offset + committed),
             readable_end,
-            sealed_end: sealed_end.max(self.log_start_offset),
+            sealed_end: sealed_end.max(lost_end).max(self.log_start_offset),
             open_base_offset: last.base_offset,
         }
+    }
+
+    /// Returns the offsets at which readers stop, in order: those that are known to have had records.
+    pub(crate) fn unaccepted_losses(&self) -> impl DoubleEndedIterator<Item = Range<Offset>> {
+        let gaps = if self.has_open_loss { &self.gaps[..] } else { &[] };
+        gaps.iter().filter(|gap| gap.exact).map(|gap| gap.from..gap.next)
     }
 
     /// Describes the start of the last segment, for validating state that was derived from the previous one.

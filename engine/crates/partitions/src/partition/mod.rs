@@ -83,6 +83,7 @@ impl Partition {
             segments: VecDeque::from([entry]),
             evicted: Evicted::of(info),
             gaps: Vec::new(),
+            has_open_loss: false,
             log_start_offset: info.first_offset(),
             writing: AppendState::RollingOver,
             cursors_here: false,
@@ -279,6 +280,11 @@ impl Partition {
     pub(crate) fn skip_gap(&self, offset: Offset) -> Option<Offset> {
         let chain = self.chain();
         chain.evicted_record(offset).or_else(|| chain.locate(offset).map(|(_, start)| start))
+    }
+
+    /// Returns true if readers stop at lost records, until an operator accepts their loss.
+    pub fn has_unaccepted_loss(&self) -> bool {
+        self.chain().unaccepted_losses().next().is_some()
     }
 
     /// Returns true if a read from `offset` starts at a record that only the bucket has.

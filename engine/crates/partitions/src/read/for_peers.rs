@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::local::SourceError;
-use super::replicas;
 use super::request::ReadRequest;
+use super::{losses, replicas};
 use crate::Log;
 use crate::partition::Partition;
 use crate::rpc::messages::{Limits, ReplicaResponse};
@@ -23,7 +23,13 @@ pub(crate) async fn serve_records(
     let max_bytes = max_bytes.min(reply_bytes_max);
     let request = ReadRequest { reply_bytes_max, format, ..ReadRequest::batches(offset, max_records, max_bytes) };
     let was_same_chain = !partition.has_swapped_since(swaps);
-    let response = match replicas::read(log, partition, request).await {
+    // The caller skips the gaps that it knows of. It may not know of the latest, and would take that for a hole.
+    let request = losses::limit(partition, request).map_err(|error| error.text.to_string())?;
+    let read = replicas::read(log, partition, request).await.and_then(|mut read| {
+        losses::cut(partition, &request, &mut read).map_err(SourceError::Rejected)?;
+        Ok(read)
+    });
+    let response = match read {
         // The two nodes have different files for this partition. The caller would look up the outcomes of these records
         // in the transaction indexes of its own files, and could get wrong ones.
         _ if !was_same_chain || partition.has_swapped_since(swaps) => {

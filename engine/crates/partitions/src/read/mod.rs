@@ -19,6 +19,7 @@ pub mod forward;
 pub mod holders;
 pub mod last_stable;
 mod local;
+mod losses;
 pub mod peer;
 pub(crate) mod racks;
 mod relay;
@@ -64,8 +65,8 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// [`ReadError::NotHere`] if the leader must answer. [`ReadError::Rejected`] if the offset is out of range, or no
-    /// replica of a sealed segment has returned the record at it.
+    /// [`ReadError::NotHere`] if the leader must answer. [`ReadError::Rejected`] if the offset is out of range, if its
+    /// record is [lost](losses), or if no replica of a sealed segment has returned that record.
     pub async fn read(
         self: &Arc<Self>,
         partition: &Arc<Partition>,
@@ -74,6 +75,10 @@ impl Log {
         if !self.may_serve(partition, request.reader, Answer::Records) {
             return Err(SourceError::not_leader().into());
         }
+        let stops_at_loss = request.stops_at_loss || request.reader != Reader::Internal;
+        let rejected = |error| self.failed_read(partition, request, ReadError::Rejected(error));
+        let request = if stops_at_loss { losses::limit(partition, request).map_err(rejected)? } else { request };
+
         let last = partition.last_at();
         let result = read_isolated(self, partition, request).await;
         let denial = match &result {
@@ -90,7 +95,13 @@ impl Log {
             return Err(SourceError::not_leader().into());
         }
 
-        let read = result.map_err(|error| self.failed_read(partition, request, error.into()))?;
+        let mut read = result.map_err(|error| self.failed_read(partition, request, error.into()))?;
+        if stops_at_loss {
+            losses::cut(partition, &request, &mut read.records).map_err(rejected)?;
+            if read.records.count == 0 {
+                read.aborted.clear();
+            }
+        }
         if request.reader == Reader::Internal { Ok(read) } else { self.require_sendable(partition, request, read) }
     }
 

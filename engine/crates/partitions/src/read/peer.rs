@@ -83,6 +83,8 @@ pub(super) async fn read_sealed(
 
     let index = *log.context.metadata.applied().borrow();
     let ReadRequest { offset, max_records, max_bytes, reply_bytes_max, format, .. } = request;
+    // The other node does not skip lost records.
+    let offset = partition.skip_gap(offset).unwrap_or(offset);
     let limits = Limits { offset, max_records, max_bytes, reply_bytes_max, format };
     let fetch = ReplicaRequest::Records { partition_id: partition.id, limits, index, swaps };
 

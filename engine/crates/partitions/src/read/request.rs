@@ -25,6 +25,8 @@ pub struct ReadRequest {
     /// so they are always read as `ReadCommitted`.
     pub isolation: Isolation,
     pub reader: Reader,
+    /// A [`Reader::Internal`] fails at lost records whose loss is not accepted, as all other readers do.
+    pub stops_at_loss: bool,
     /// Large batches that need no conversion may stay in their files.
     pub zero_copy: bool,
 }
@@ -41,6 +43,7 @@ impl ReadRequest {
             format: RecordFormat::Kafka,
             isolation: Isolation::ReadUncommitted,
             reader: Reader::Internal,
+            stops_at_loss: false,
             zero_copy: false,
         }
     }

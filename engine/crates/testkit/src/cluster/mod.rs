@@ -352,7 +352,10 @@ impl Cluster {
                         Some((fetched.first_offset(), fetched.records.iter().map(decode).collect::<Vec<_>>()))
                     }
                     Err(error) => {
-                        assert!(is_transient(&error), "node {id}, offset {from}: {error}");
+                        assert!(
+                            is_transient(&error) || pass_loss(&mut client, &error),
+                            "node {id}, offset {from}: {error}"
+                        );
                         None
                     }
                 }
@@ -389,6 +392,16 @@ impl Drop for Cluster {
 pub fn is_transient(error: &ClientError) -> bool {
     let passing = [ErrorCode::NotReady, ErrorCode::Timeout, ErrorCode::Overloaded];
     error.code().is_none_or(|code| passing.contains(&code))
+}
+
+/// Accepts all losses, as an operator would, if a read has stopped at lost records. Returns true if it has.
+pub fn pass_loss(client: &mut Client, error: &ClientError) -> bool {
+    let is_lost = error.code() == Some(ErrorCode::Corrupt) && error.to_string().contains("cluster accept-loss");
+    if is_lost {
+        // After a failure, the next read stops again.
+        let _ = client.accept_loss();
+    }
+    is_lost
 }
 
 fn is_ready(metrics: &Value) -> bool {

@@ -29,6 +29,8 @@ const FINAL_EPOCH: i32 = -1;
 const WAIT_MS: i32 = 100;
 /// `UNKNOWN_MEMBER_ID` and `FENCED_MEMBER_EPOCH`, after which a member joins again.
 const EVICTED: [i16; 2] = [25, 110];
+/// A fetch has reached lost records. The checker finds out whether they may be lost.
+const CORRUPT_MESSAGE: i16 = 2;
 const UNKNOWN_TOPIC_ID: i16 = 100;
 const INVALID_RECORD_STATE: i16 = 121;
 
@@ -271,7 +273,7 @@ impl<'a, E: Environment> Member<'a, E> {
 
     /// Returns `None` for any error, and records those that no fault explains.
     fn check(&self, api: &'static str, code: i16) -> Option<()> {
-        let is_expected = matches!(code, 0 | UNKNOWN_TOPIC_ID | INVALID_RECORD_STATE)
+        let is_expected = matches!(code, 0 | CORRUPT_MESSAGE | UNKNOWN_TOPIC_ID | INVALID_RECORD_STATE)
             || RETRIABLE_ERRORS.contains(&code)
             || EVICTED.contains(&code);
         if !is_expected {

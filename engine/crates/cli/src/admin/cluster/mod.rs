@@ -54,7 +54,7 @@ pub(crate) enum ClusterCommand {
         /// The new feature level; defaults to the highest that any node supports
         level: Option<u32>,
     },
-    /// Accept the gaps that lost records have left, so that they no longer count as a problem; `state` still lists them
+    /// Accept the gaps that lost records have left, so that readers pass them and they are no longer a problem; `state` still lists them
     AcceptLoss,
     /// Resume the transaction coordinators whose logs have lost records; they forget their transactions, whose
     /// pending offsets are dropped
@@ -106,7 +106,7 @@ fn describe_loss(session: &mut Session, node_id: NodeId) -> String {
 }
 
 fn accept_loss(session: &mut Session) -> Result<(), Failure> {
-    session.confirm("Stop reporting the records that have been lost so far?")?;
+    session.confirm("Let all readers skip the records that have been lost so far?")?;
     let accepted: Vec<String> = parse_reply(session.client()?.accept_loss()?)?;
     let message = if accepted.is_empty() {
         "there is no loss to accept".to_owned()

@@ -144,7 +144,8 @@ async fn give_up(
     // had lost the whole bucket during the survey, or if the partition had changed and the sweeper had deleted them.
     let storage = require_own_bucket(log).await?;
     let changed = || BrokerError::not_ready("the partition has changed meanwhile; try again");
-    if current(log, partition)?.first_offset() != info.first_offset() {
+    let before = current(log, partition)?;
+    if before.first_offset() != info.first_offset() {
         return Err(changed());
     }
 
@@ -156,6 +157,15 @@ async fn give_up(
             return Err(changed());
         }
         tracing::error!(partition = %partition.name, %from, %next, "evicted records are lost: the bucket lacks them");
+    }
+
+    // The operator has consented to these gaps, but not to another loss that is still open.
+    if !before.has_open_loss() {
+        metadata.catch_up().await?;
+        let after = current(log, partition)?;
+        if after.lost.iter().all(|gap| before.lost.contains(gap) || gap.next <= info.first_local_offset()) {
+            metadata.propose(Command::AcceptLosses { partitions: vec![(info.id, after.losses)] }).await?;
+        }
     }
 
     // The manifest must state the gap, or a restore would report it as new damage.

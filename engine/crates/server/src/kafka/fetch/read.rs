@@ -254,7 +254,7 @@ pub(super) async fn read_here(
                     Err(ReadError::NotHere(_)) if may_wait_until(rollover_deadline) => {
                         let _ = timeout(RETRY_INTERVAL, partition.changed_since(observed)).await;
                     }
-                    Err(error) => return PartitionData::error(code_of(BrokerError::from(error).kind)),
+                    Err(error) => return PartitionData::error(code_of_read(partition, BrokerError::from(error).kind)),
                 }
             }
             Err(ReadError::NotHere(_))
@@ -270,9 +270,15 @@ pub(super) async fn read_here(
             Err(ReadError::NotHere(_)) if is_rollover(observed.0) && may_wait_until(rollover_deadline) => {
                 let _ = timeout_at(rollover_deadline, partition.changed_since(observed)).await;
             }
-            Err(error) => return PartitionData::error(code_of(BrokerError::from(error).kind)),
+            Err(error) => return PartitionData::error(code_of_read(partition, BrokerError::from(error).kind)),
         }
     }
+}
+
+/// Like [`code_of`], for a read that has failed. Consumers hide a storage error and retry, which is right while a replica
+/// is being repaired. They show `CORRUPT_MESSAGE` to the application, and stay at their offset.
+pub(in crate::kafka) fn code_of_read(partition: &Partition, kind: ErrorKind) -> Code {
+    if kind == ErrorKind::Corrupt && partition.has_unaccepted_loss() { Code::CorruptMessage } else { code_of(kind) }
 }
 
 /// Returns the code for a fetch response. Java consumers treat all but a few as fatal, even retriable ones.

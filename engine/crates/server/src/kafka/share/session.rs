@@ -20,7 +20,7 @@ use walrus_partitions::partition::{Partition, Route};
 use super::{acks, check_group, explain, invalid};
 use crate::kafka::authorize::{Guarded, require};
 use crate::kafka::errors::{ApiError, Code};
-use crate::kafka::fetch::code_of;
+use crate::kafka::fetch::{code_of, code_of_read};
 use crate::kafka::internal_name;
 use crate::kafka::lookup::Lookup;
 use crate::kafka::messages::groups::OwnedPartitions;
@@ -220,7 +220,11 @@ impl KeptSession {
                 item.ack_result = Err((Code::InvalidRecordState, error.to_string()));
             }
             if let Some(fetched) = self.fetched.get_mut(key) {
-                let code = fetched.code(partition.route(), has_locks, found.error.as_ref().map(|it| it.kind));
+                let error = found.error.as_ref().map(|it| it.kind);
+                let code = match (fetched.code(partition.route(), has_locks, error), error) {
+                    (Code::StorageError, Some(kind)) => code_of_read(&partition, kind),
+                    (code, _) => code,
+                };
                 item.fetch_code = if found.bytes == 0 { code } else { Code::None };
             }
             item.found = found;
