@@ -209,6 +209,7 @@ fn changes(state: &State, seen: &mut Seen) -> Changes {
 /// Applies the changes. Blocks, because it may fsync fence entries and segment files.
 fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
     let mut unwanted: Vec<SegmentUid> = Vec::new();
+    let mut has_deletion = !changes.gone.is_empty();
     for id in changes.gone {
         if let Some(partition) = log.partitions().by_id(id) {
             unwanted.append(&mut remove(log, &partition));
@@ -225,6 +226,7 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
             log.partitions().insert(&partition);
             partition
         });
+        has_deletion |= deletes_segments(&partition, &info);
         reconfigure::apply(log, &partition, &config, info.last());
         unwanted.append(&mut chain_update::follow(log, &partition, &info, complete_from));
         follow_last(log, owned, &partition, info, &mut work);
@@ -233,6 +235,9 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
     // Remove the replicas of all partitions in one batch, because writers wait while the removal is fsynced. Do it
     // before opening segments, because those may need the disk space.
     removal::discard(log, &unwanted);
+    if has_deletion {
+        log.store().erase_removed();
+    }
     open_replicas(log, work.replicas);
     open(log, work.openings);
     if !work.left_open.is_empty() {
@@ -242,6 +247,15 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
     if !work.recoveries.is_empty() {
         tokio::spawn(recovery::run(Arc::clone(log), owned.recoveries.clone(), work.recoveries));
     }
+}
+
+/// Returns true if the partition is about to lose segments because a client has deleted their records.
+fn deletes_segments(partition: &Partition, info: &PartitionInfo) -> bool {
+    let first = &info.segments[0];
+    let is_trimmed = partition.chain().segments.front().is_some_and(|known| known.number < first.number);
+    // With tiered storage, retention and eviction advance the log start offset too.
+    let is_by_request = info.log_start_offset >= first.base_offset && info.offloaded.is_none();
+    is_trimmed && is_by_request && !INTERNAL_TOPICS.contains(&&*info.topic)
 }
 
 fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: PartitionInfo, work: &mut Work) {

@@ -5,6 +5,7 @@ mod corruption;
 mod data_directory;
 #[cfg(target_os = "linux")]
 mod disk_full;
+mod erasure;
 #[cfg(target_os = "linux")]
 mod file_systems;
 mod killed;

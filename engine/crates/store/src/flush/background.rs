@@ -19,6 +19,7 @@ use super::writeback::{Schedule, write_back_journaled};
 use crate::format::{FlushedMark, MARK_POSITION};
 use crate::segment::Inner;
 use crate::segment::state::State;
+use crate::write::reuse::HOLD_TIME;
 use crate::write::spare;
 use crate::{Segment, Shared, StoreError};
 
@@ -44,6 +45,8 @@ pub(crate) enum Task {
     MakeSpare { segment: Arc<Inner>, bytes: u64 },
     /// Deletes the file that was allocated for this segment.
     ReleaseSpare(SegmentUid),
+    /// See [`crate::Store::erase_removed`].
+    EraseRemoved,
     /// Fsyncs all dirty segments and exits the thread.
     Stop,
 }
@@ -143,6 +146,11 @@ pub(crate) fn perform(shared: &Shared, schedule: &mut Schedule, tasks: impl Iter
             Task::Seal(segment) => schedule.seal(segment),
             Task::MakeSpare { segment, bytes } => spare::start_making(segment, bytes),
             Task::ReleaseSpare(uid) => shared.spares.release(shared, uid),
+            Task::EraseRemoved => {
+                shared.journal.erase_soon();
+                // A file whose write is in flight is trimmed by the next write.
+                shared.spares.release_unused(shared, Instant::now() + HOLD_TIME);
+            }
             Task::Stop => keeps_running = false,
         }
     }

@@ -252,6 +252,21 @@ fn after_a_failed_fsync_the_journal_keeps_the_batches_until_they_are_written_aga
 }
 
 #[test]
+fn an_erasure_empties_the_journal_without_delay_and_loses_nothing() {
+    let (dir, store, _, segments) = fixture::<2>();
+    // This fills a retired generation as well as the current one.
+    let rounds = ZONE_BYTES / DATA_START * 2;
+    (0..rounds).for_each(|_| store_next(&store, &segments));
+    store.running.shared.journal.erase_soon();
+    checkpoint(&store, Duration::ZERO);
+    let journal = std::fs::read(dir.path().join("journal")).unwrap();
+    assert!(journal[DATA_START as usize..].iter().all(|byte| *byte == 0));
+
+    store_next(&store, &segments);
+    assert_eq!(survivors(store, dir.path()), [rounds + 1; 2]);
+}
+
+#[test]
 fn no_write_waits_for_the_checkpoint_and_none_is_lost_whether_it_keeps_up_or_not() {
     let rounds = ZONE_BYTES / DATA_START * (ZONES_MAX as u64 + 1);
     for keeps_up in [true, false] {

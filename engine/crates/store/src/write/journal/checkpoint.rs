@@ -10,8 +10,8 @@ use super::{Journal, State, ZONE_BYTES, Zone, write_zeros};
 use crate::Shared;
 use crate::segment::Inner;
 
-/// How long a zone is current, retired or free, at most. A deleted record leaves the file within five stages: those
-/// three, and two more if the next generation takes its zone without reaching it.
+/// How long a zone is current, retired or free, at most. An expired record leaves the file within five stages: those
+/// three, and two more if the next generation takes its zone without reaching it. See also [`Journal::erase_soon`].
 pub(crate) const STAGE_TIME: Duration = Duration::from_secs(if cfg!(feature = "sim") { 3 } else { 96 });
 /// A generation is full once it has an eighth of the zones, and this much for each of its segments. With less, a node
 /// with thousands of busy partitions would do little else than fsync them.
@@ -44,6 +44,10 @@ impl Generation {
         }
     }
 
+    fn has_deleted(&self) -> bool {
+        self.zones.iter().any(|zone| zone.has_deleted)
+    }
+
     /// Returns the number of zones at which the generation is full.
     pub(super) fn zones_wanted(&self, zones_max: usize) -> usize {
         let for_segments = (self.segments.len() as u64 * BYTES_PER_SEGMENT / ZONE_BYTES) as usize;
@@ -62,13 +66,26 @@ impl Journal {
         if !state.current.zones.is_empty() {
             state.current.began.get_or_insert(now);
         }
-        if state.retired.is_none() && state.current.began.is_some_and(|began| now >= began + STAGE_TIME) {
+        // Erase the free zones first. The next generation would otherwise take one, and be due at once as well.
+        let is_urgent = state.current.has_deleted() && !state.free.iter().any(|zone| zone.has_deleted);
+        let is_old = state.current.began.is_some_and(|began| now >= began + STAGE_TIME);
+        if state.retired.is_none() && (is_old || is_urgent) {
             state.retire(now);
         }
+        let has_deleted = state.retired.as_ref().is_some_and(|retired| retired.generation.has_deleted());
         drop(state);
 
         let has_erased = self.erase_stale_zone(shared, now);
-        due == 0 && !has_erased
+        due == 0 && !has_erased && !has_deleted
+    }
+
+    /// Makes the next checkpoints remove all rounds so far from the file, without their usual delays.
+    pub(crate) fn erase_soon(&self) {
+        let State { free, current, retired, held, .. } = &mut *self.state.lock();
+        let generations = held.iter_mut().chain(retired.as_mut().map(|it| &mut it.generation)).chain([current]);
+        for zone in generations.flat_map(|it| &mut it.zones).chain(free) {
+            zone.has_deleted = zone.used_end > 0;
+        }
     }
 
     /// Returns true if the current generation is full, but must wait for the checkpoint of the one before it.
@@ -123,14 +140,14 @@ impl Journal {
     /// Overwrites a free zone with zeros if no round has done so in time. Returns false if there is none.
     fn erase_stale_zone(&self, shared: &Shared, now: Instant) -> bool {
         let mut state = self.state.lock();
-        let is_due = |zone: &Zone| zone.stale_since.is_some_and(|since| now >= since + STAGE_TIME);
+        let is_due = |zone: &Zone| zone.has_deleted || zone.stale_since.is_some_and(|since| now >= since + STAGE_TIME);
         let Some(zone) = state.free.iter().position(is_due).map(|index| state.free.remove(index)) else { return false };
         drop(state);
 
         let used = zone.range().start..zone.used_end;
         let zone = match self.open(&*shared.disk).and_then(|file| write_zeros(shared, &file, used)) {
-            Ok(()) => Zone { used_end: 0, stale_since: None, ..zone },
-            Err(_) => Zone { stale_since: Some(now), ..zone },
+            Ok(()) => Zone::blank(zone.index),
+            Err(_) => Zone { stale_since: Some(now), has_deleted: false, ..zone },
         };
         self.state.lock().free.push(zone);
         true
@@ -162,7 +179,8 @@ impl State {
         let by_time = total as u64 * (now - *since).as_millis() as u64 / STAGE_TIME.as_millis() as u64;
         let zones_wanted = generation.zones_wanted(zones_max) * 3 / 4;
         let by_size = (total * self.current.zones.len().saturating_sub(1)).div_ceil(zones_wanted.max(1));
-        let due = if self.is_exhausted(zones_max) { total } else { by_size.max(by_time as usize).min(total) };
+        let is_urgent = self.is_exhausted(zones_max) || generation.has_deleted() || self.current.has_deleted();
+        let due = if is_urgent { total } else { by_size.max(by_time as usize).min(total) };
         due.saturating_sub(*done)
     }
 

@@ -100,9 +100,15 @@ struct Zone {
     used_end: u64,
     /// Since when it has held rounds that are no longer needed.
     stale_since: Option<Instant>,
+    /// It may hold records that a user has deleted, so its checkpoint and its erasure are due at once.
+    has_deleted: bool,
 }
 
 impl Zone {
+    fn blank(index: usize) -> Self {
+        Zone { index, used_end: 0, stale_since: None, has_deleted: false }
+    }
+
     /// Returns the positions for rounds. The first page of the file has the [`mark`].
     fn range(self) -> Range<u64> {
         let start = self.index as u64 * ZONE_BYTES;
@@ -118,8 +124,11 @@ impl Journal {
         let zones_max = (share / ZONE_BYTES).clamp(2, ZONES_MAX as u64) as usize;
 
         let zones = path.metadata().map_or(0, |file| file.len() / ZONE_BYTES) as usize;
-        let stale =
-            |index| Zone { index, used_end: (index as u64 + 1) * ZONE_BYTES, stale_since: Some(Instant::now()) };
+        let stale = |index| Zone {
+            used_end: (index as u64 + 1) * ZONE_BYTES,
+            stale_since: Some(Instant::now()),
+            ..Zone::blank(index)
+        };
         let state = State { zones, free: (0..zones).rev().map(stale).collect(), ..State::default() };
         Journal { path, id, zones_max, state: Mutex::new(state) }
     }
@@ -202,7 +211,7 @@ impl Journal {
     /// Adds one zone to the file. More at once would hold up the rounds for so long that a slow disk would count as
     /// stalled. Blocks.
     pub(crate) fn grow(&self, shared: &Shared) {
-        let zone = Zone { index: self.state.lock().zones, used_end: 0, stale_since: None };
+        let zone = Zone::blank(self.state.lock().zones);
         let filled = self.fill(shared, zone);
 
         let mut state = self.state.lock();
@@ -256,8 +265,9 @@ impl State {
         if self.retired.is_none() && !self.current.zones.is_empty() && (is_full || self.is_exhausted(zones_max)) {
             self.retire(Instant::now());
         }
-        // Overwriting stale rounds spares the checkpoint from erasing them.
-        let newest = (0..self.free.len()).max_by_key(|index| self.free[*index].stale_since);
+        // Overwriting stale rounds spares the checkpoint from erasing them. It takes too long for deleted records.
+        let rank = |zone: &Zone| (!zone.has_deleted, zone.stale_since);
+        let newest = (0..self.free.len()).max_by_key(|index| rank(&self.free[*index]));
         let Some(zone) = newest.map(|index| self.free.remove(index)) else { return false };
         self.rest = zone.range();
         self.current.zones.push(zone);
