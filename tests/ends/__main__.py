@@ -7,8 +7,8 @@
     partial-N    a mirror whose last batch lacks its last records, read from offset N
 
 With both isolation levels, a client must get each record once, reach the end offset, and then send only long polls.
-Finally it must get a new record. franz-go and Sarama do not reveal their positions, but they would not be idle before
-the end.
+Finally it must get a new record. The positions of the Go clients are not checked: franz-go and Sarama do not reveal
+theirs, and kafka-go stays before the last hole, because it gets no marker.
 """
 
 import re
@@ -28,14 +28,12 @@ from tests.support import add_selection, command_of, conclude, option_parser, ru
 HERE = Path(__file__).resolve().parent
 GO_CLIENTS = ["franz-go", "sarama", "kafka-go"]
 CLIENTS = ["librdkafka", "java", *GO_CLIENTS, "kafka-python", "aiokafka"]
-WITHOUT_POSITION = ["franz-go", "sarama"]
+WITHOUT_POSITION = GO_CLIENTS
 ISOLATIONS = ["read_committed", "read_uncommitted"]
 READ_TIMEOUT_S = 30
 IDLE_S = 3
 # Per partition and consumer. A long poll takes half a second, and a fetch that returns at once a millisecond.
 FETCHES_PER_S_MAX = 4
-# kafka-go passes markers on to the application, as it does with Kafka.
-COMMIT_MARKER_KEY = bytes([0, 0, 0, 1])
 
 
 class QuickCluster(Cluster):
@@ -94,9 +92,6 @@ def count_fetches(cluster: Cluster) -> int:
 def check(cluster: Cluster, client: str, command: list, own: list[Topic]) -> list[str]:
     """Returns what the client has done wrong."""
     ends = {topic.name: end_of(cluster, topic.name) for topic in own}
-    if client == "kafka-go":
-        for topic in own:
-            topic.records.append((ends[topic.name] - 1, COMMIT_MARKER_KEY))
 
     def differences() -> list[str]:
         found = []

@@ -1,4 +1,4 @@
-// The counterpart of python_clients.py for franz-go, Sarama and kafka-go. Only kafka-go reveals its position.
+// The counterpart of python_clients.py for franz-go, Sarama and kafka-go.
 package main
 
 import (
@@ -95,6 +95,5 @@ func readWithKafkaGo(brokers []string, readsCommitted bool, topic string, offset
 		message, err := partition.ReadMessage(context.Background())
 		check(err)
 		printRecord(topic, message.Offset, message.Key)
-		fmt.Printf("position %s %d\n", topic, partition.Offset())
 	}
 }

@@ -112,3 +112,18 @@ fn a_hole_at_the_end_of_the_last_batch_becomes_a_marker_too() {
         }
     }
 }
+
+#[test]
+fn a_client_that_may_show_markers_gets_none_for_a_hole_at_the_end() {
+    let (_broker, mut client) = start("", &[]);
+    assert_eq!(append(&mut client, 0..5, &[1]), Ok(5));
+    assert_eq!(promote(&mut client, "s"), 0);
+    let fetch = |client: &mut Client, offset| {
+        let fetched = client.call(&fetch_request("t", offset, 0), 10).responses.remove(0).partitions.remove(0);
+        assert_eq!(fetched.error_code, 0);
+        records(&fetched).iter().map(|record| (record.offset, record.control)).collect::<Vec<_>>()
+    };
+    assert_eq!([0, 2].map(|offset| fetch(&mut client, offset)), [vec![(1, false)], vec![]]);
+    assert_eq!(client.produce("t", batch(&["new"], Compression::None)).base_offset, 5);
+    assert_eq!(fetch(&mut client, 2), [(5, false)]);
+}

@@ -51,6 +51,7 @@ fn read_partitions(node: &Running, state: &mut FetchState) -> Vec<(i32, Code)> {
         max_bytes: 1000,
         isolation: Isolation::ReadUncommitted,
         zero_copy: false,
+        hides_markers: true,
         reader: Reader::KafkaConsumer,
         old_routes: OldRoutes::Rejected,
         reports: None,

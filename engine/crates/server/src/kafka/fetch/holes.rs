@@ -6,7 +6,7 @@
 //! ```
 //!
 //! *Invariant:* a response has no empty batch. If it leads to the end of the partition, the last offset holds a record
-//! or a marker.
+//! or a marker, unless the client [may take the marker for a record](MARKER_VERSION).
 //!
 //! Clients mishandle empty batches in various ways, and librdkafka advances its position only over records and
 //! transaction markers. Every client can get past a marker, because in Kafka too, a partition with transactions ends
@@ -29,6 +29,10 @@ use crate::kafka::leader_wait::LeaderWait;
 
 /// Maximum number of further reads that look for a record behind a hole. The consumer continues after them.
 const SKIPS_MAX: usize = 16;
+
+/// The first version of `Fetch` whose known clients all hide markers. kafka-go's `Reader`, which sends version 10, passes
+/// them on to the application, and so do several small clients. None of them reports its name.
+pub(super) const MARKER_VERSION: i16 = 11;
 
 /// What the last offset of a read holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -168,6 +172,14 @@ impl PartitionData {
             }
         }
         last
+    }
+
+    /// Takes back a marker that stands for a hole at the end. The consumer then waits before the hole for the next record.
+    pub(super) fn omit_last_marker(&mut self, isolation: Isolation) {
+        if self.has_added_marker && self.is_at_end(isolation) {
+            self.records.pop();
+            self.has_added_marker = false;
+        }
     }
 
     /// Appends a marker that ends no transaction: it has no producer, and clients act only on abort markers.

@@ -100,6 +100,7 @@ impl Connection {
         let distance = broker.log.distance_to(sent.rack_id);
         let mut fetch = Fetch::new(&broker, &self.channel, &mut kept.state, &sent, has_topic_ids);
         fetch.old_routes = old_routes;
+        fetch.hides_markers = request.header.version >= holes::MARKER_VERSION;
         if request.header.version >= REFERRAL_VERSION {
             let is_same_rack = distance == Distance::SameRack;
             if is_same_rack || old_routes != OldRoutes::Rejected {
@@ -179,6 +180,8 @@ struct Fetch<'a> {
     pub max_bytes: usize,
     pub isolation: Isolation,
     pub zero_copy: bool,
+    /// True if the client does not pass transaction markers on to its application.
+    pub hides_markers: bool,
     pub reader: Reader,
     pub old_routes: OldRoutes,
     /// `None` until a partition of the current round of reads needs its leader.
@@ -218,6 +221,7 @@ impl<'a> Fetch<'a> {
             max_bytes,
             isolation: isolation(request.isolation_level),
             zero_copy: channel.can_send_files(),
+            hides_markers: true,
             reader: Reader::KafkaConsumer,
             old_routes: OldRoutes::Rejected,
             reports: None,
@@ -382,6 +386,9 @@ impl<'a> Fetch<'a> {
         } else {
             read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, reader).await
         };
+        if !self.hides_markers {
+            found.omit_last_marker(self.isolation);
+        }
         if found.code == Code::None {
             found.referral = referral;
             if let Some(high_watermark) = high_watermark {
