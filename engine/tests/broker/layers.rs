@@ -14,6 +14,7 @@ const PARTITIONS: &[&str] = &[
     "failures/recheck",
     "transactions",
     "append",
+    "producer_search",
     "claim disk_full producer_replay rollover watchdog",
     "read",
     "ends",

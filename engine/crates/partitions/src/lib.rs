@@ -36,6 +36,7 @@ pub mod in_sync;
 mod incomplete_segments;
 pub mod partition;
 pub mod producer_replay;
+mod producer_search;
 pub mod read;
 pub mod replication;
 pub mod rollover;

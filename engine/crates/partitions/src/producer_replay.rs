@@ -31,6 +31,8 @@ use crate::{Log, rollover};
 
 /// [`RETRY_WINDOW`] in milliseconds.
 const RETRY_WINDOW_MS: u64 = RETRY_WINDOW.as_secs() * 1000;
+/// How far back a [search](crate::producer_search) goes. Kafka remembers a producer for as long.
+const SEARCH_WINDOW_MS: u64 = 24 * 3_600_000;
 /// Number of bytes per read.
 const READ_BYTES: usize = 1 << 20;
 /// Timeout for a rollover, or the batches in the producer state, to be committed.
@@ -264,7 +266,12 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
         if recent <= partition.offsets().log_start_offset {
             Offset::default()
         } else {
-            partition.producers().record_omission();
+            let omitted = searchable_segments(log, partition).into_iter().filter(|(base, _)| *base < recent);
+            let mut producers = partition.producers();
+            producers.record_omission();
+            if let Some(until_ms) = omitted.map(|(_, bound_ms)| bound_ms).max() {
+                producers.forget_until(until_ms);
+            }
             recent
         }
     };
@@ -319,13 +326,19 @@ async fn read_sealed(log: &Arc<Log>, partition: &Arc<Partition>, end: Offset) ->
 
 /// The idempotent batches in the next part of the log.
 #[cfg_attr(feature = "testing", visibility::make(pub))]
-struct Stretch {
+pub(crate) struct Stretch {
     /// Records are missing before the batches.
     follows_loss: bool,
     pub batches: Vec<(Offset, ProducerSequence)>,
     /// Records are missing among the batches, or after them.
-    has_gap: bool,
-    end: Offset,
+    pub(crate) has_gap: bool,
+    pub(crate) end: Offset,
+}
+
+impl Stretch {
+    pub(crate) fn offset_of(&self, sequence: ProducerSequence) -> Option<Offset> {
+        self.batches.iter().find(|(_, stored)| *stored == sequence).map(|(offset, _)| *offset)
+    }
 }
 
 /// Returns the evicted idempotent batches from `offset` on, if the metadata lists them. The replay then needs no read
@@ -344,7 +357,7 @@ fn from_metadata(log: &Log, partition: &Partition, offset: Offset) -> Option<Str
 /// Returns the batches from `offset` to the end of its segment, unless that segment's summary does not list them or was
 /// already `consulted`.
 #[cfg_attr(feature = "testing", visibility::make(pub))]
-async fn from_summary(
+pub(crate) async fn from_summary(
     log: &Arc<Log>,
     partition: &Partition,
     offset: Offset,
@@ -372,7 +385,7 @@ async fn from_summary(
 }
 
 /// Reads some of the records from `offset` to `end`.
-async fn from_records(
+pub(crate) async fn from_records(
     log: &Arc<Log>,
     partition: &Arc<Partition>,
     offset: Offset,
@@ -429,6 +442,18 @@ fn first_recent(log: &Log, partition: &Partition) -> Option<Offset> {
         let since_ms = now_ms().min(info.last().opened_at_ms).saturating_sub(RETRY_WINDOW_MS);
         let is_recent = |phase: &Phase| matches!(phase, Phase::Sealed { at_ms, .. } if *at_ms >= since_ms);
         info.segments.iter().find(|segment| is_recent(&segment.phase)).map(|segment| segment.base_offset)
+    })
+}
+
+/// Returns the sealed segments that a search covers, oldest first: the first offset of each, and an upper bound of its
+/// timestamps.
+pub(crate) fn searchable_segments(log: &Log, partition: &Partition) -> Vec<(Offset, i64)> {
+    log.context.metadata.view(|state| {
+        let Some(info) = state.partition_by_id(partition.id) else { return Vec::new() };
+        let since_ms = now_ms().min(info.last().opened_at_ms).saturating_sub(SEARCH_WINDOW_MS);
+        let is_recent = |phase: &Phase| matches!(phase, Phase::Sealed { at_ms, .. } if *at_ms >= since_ms);
+        let recent = info.segments.iter().filter(|segment| is_recent(&segment.phase));
+        recent.map(|segment| (segment.base_offset, segment.time_bound_ms())).collect()
     })
 }
 

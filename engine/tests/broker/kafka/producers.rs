@@ -163,3 +163,16 @@ fn a_producer_survives_retention_and_a_restart() {
     broker.restart();
     assert_eq!([0, 4, 5].map(|sequence| send(&broker, sequence)), [(46, -1), (0, 4), (0, 5)]);
 }
+
+#[test]
+fn the_retry_of_an_evicted_producer_is_stored_once() {
+    // The last of these floods is more than a segment's summary can list.
+    for (flooded, producers) in [("busy", 100..500), ("t", 100..500), ("t", 100..1500)] {
+        let broker = broker_with_small_budget();
+        let client = &mut Client::connect(&broker);
+        assert_eq!([send_one(client, "t", 7, 0), send_one(client, "t", 7, 1)], [(0, 0), (0, 1)]);
+        producers.for_each(|producer| assert_eq!(send_one(client, flooded, producer, 0).0, 0));
+        let end = broker.client().json("STATE t")["next_offset"].as_i64().expect("a number");
+        assert_eq!([0, 1, 2].map(|sequence| send_one(client, "t", 7, sequence)), [(0, 0), (0, 1), (0, end)]);
+    }
+}

@@ -6,8 +6,10 @@ use std::net::TcpStream;
 use bytes::Buf;
 use tempfile::tempdir;
 use walrus_broker::topics;
+use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka;
 use walrus_common::types::Offset;
+use walrus_metadata::state::{Closing, Command};
 use walrus_partitions::append::{BatchOptions, Payload};
 use walrus_partitions::partition::Route;
 use walrus_partitions::producer_replay::{from_summary, load, read_ahead};
@@ -171,4 +173,22 @@ fn a_node_without_a_replica_gets_the_summary_from_another_node() {
         let last = stretch.expect("a summary").batches.pop().map(|(offset, sequence)| (offset, sequence.last));
         assert_eq!(last, Some((Offset(RECORDS - 1), RECORDS as i32 - 1)));
     }
+}
+
+#[test]
+fn a_retry_after_hours_is_recognized_by_a_leader_that_has_not_replayed_its_original() {
+    let dir = tempdir().expect("a directory");
+    let nodes = [Running::start(1, dir.path(), &[])];
+    nodes[0].client().call_raw(b"REGISTER t").expect("is registered");
+    assert_eq!([0, 1].map(|number| produce_to_leader(&nodes, number)), [0, 1]);
+
+    let partition = nodes[0].log().partitions().get("t").expect("is open");
+    let bytes = partition.led_segment().expect("is led here").size_bytes();
+    let closings = vec![Closing::new(partition.last_at(), 2, bytes)];
+    let hours_ago = Command::SealAndOpen { closings, at_ms: now_ms() - 5 * 3_600_000 };
+    nodes[0].runtime.block_on(nodes[0].context().metadata.propose(hours_ago)).expect("is sealed");
+    drop((partition, nodes));
+
+    let nodes = [Running::start(1, dir.path(), &[])];
+    assert_eq!([0, 1, 2].map(|number| produce_to_leader(&nodes, number)), [0, 1, 2]);
 }

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use walrus_common::records::kafka::ProducerSequence;
 use walrus_common::types::{NodeId, Offset, PartitionId, SegmentUid};
 use walrus_context::error::BrokerError;
 
 use crate::partition::Partition;
 use crate::read::last_stable::last_stable_offset;
-use crate::{Log, producer_replay};
+use crate::{Log, producer_replay, producer_search};
 
 /// How long a write waits for a write buffer or for followers before it checks the leader again. A stalled disk never
 /// frees buffers, and a dead follower never catches up.
@@ -65,6 +66,8 @@ pub enum NotReady {
     UnknownProducers,
     /// The state lacks a segment to which this producer may have written.
     UnreadProducer,
+    /// The state may have forgotten this batch, whose latest timestamp is `time_ms`.
+    ForgottenBatch { sequence: ProducerSequence, time_ms: i64 },
     /// The open transactions are not known.
     UnknownTransactions,
 }
@@ -120,6 +123,10 @@ impl Log {
         let waited = match reason {
             NotReady::UnknownProducers => return producer_replay::load(self, partition).await.inspect_err(failed),
             NotReady::UnreadProducer => return producer_replay::complete(self, partition).await.inspect_err(failed),
+            NotReady::ForgottenBatch { sequence, time_ms } => {
+                Box::pin(producer_search::search(self, partition, sequence, time_ms)).await;
+                return Ok(());
+            }
             NotReady::UnknownTransactions => {
                 return last_stable_offset(self, partition).await.map(drop).inspect_err(failed);
             }

@@ -23,7 +23,7 @@ pub use self::blocked::{BackPressure, Blocked, NotReady};
 use super::Log;
 use super::failures::Attempt;
 use super::partition::name_hash::NameHash;
-use super::partition::producer_state::{BatchStatus, classify_first};
+use super::partition::producer_state::{BatchStatus, Unsearched, classify_first};
 use super::partition::{AppendState, Partition};
 use crate::rollover;
 
@@ -266,9 +266,15 @@ fn append_idempotent<E: From<Blocked>>(
     if producers.may_lack(&sequence) {
         return Err(Blocked::NotReady(NotReady::UnreadProducer).into());
     }
+    let time_ms = batch.times.about_ms();
+    let original = producers
+        .forgotten_original(&sequence, time_ms)
+        .map_err(|Unsearched| Blocked::NotReady(NotReady::ForgottenBatch { sequence, time_ms }))?;
 
     let is_foreign = producers.is_foreign(sequence.producer_id, user);
-    let classified = if is_version_2 && producers.has_never_seen(sequence.producer_id) {
+    let classified = if let Some(offset) = original {
+        Ok(BatchStatus::Duplicate(offset))
+    } else if is_version_2 && producers.has_never_seen(sequence.producer_id) {
         classify_first(&sequence)
     } else if !is_foreign {
         producers.classify(&sequence)

@@ -11,6 +11,8 @@
 //! producer, it reports a duplicate. Only a table that lacks nothing requires a producer of transaction version 2 to
 //! start at 0, as Kafka does.
 //!
+//! The leader [searches the log](crate::producer_search) for an old batch of an unknown producer before it accepts it.
+//!
 //! There is one exception. If a producer is evicted between two batches in flight and then retries the first, it gets a
 //! sequence error. The table cannot distinguish it from a new producer whose first batch was never stored, and
 //! reporting a duplicate to that producer would acknowledge a batch that is not in the log.
@@ -20,22 +22,29 @@
 //! stored. To prevent that, the leader remembers which user wrote each producer's last batch. The log does not record
 //! users, so a new leader learns this only from the producer's next batch.
 
+mod forgotten;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use walrus_common::platform::clock::now_ms;
 use walrus_common::records::kafka::{self, BATCHES_IN_FLIGHT_MAX, ProducerSequence};
 use walrus_common::types::{Offset, SegmentUid};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::ProducerFilter;
 
+pub(crate) use self::forgotten::{Forgotten, Unsearched};
 use super::Partition;
 use super::name_hash::NameHash;
 
 /// Number of batches remembered per producer.
 const BATCHES_MAX: usize = BATCHES_IN_FLIGHT_MAX;
-/// Maximum time between a batch and its retry. Kafka's producers stop retrying after two minutes by default.
+/// How far back a new leader reads the producers. Kafka's producers stop retrying after two minutes by default. A
+/// later retry takes a [search](crate::producer_search).
 pub const RETRY_WINDOW: Duration = Duration::from_mins(15);
+/// How far a producer's clock may be ahead, if the retry of an evicted producer is to be recognized.
+const CLOCK_SKEW_MAX: Duration = Duration::from_mins(1);
 /// Memory charged for one producer of one partition. Its entry, its share of the map and scratch space for eviction
 /// take at most 192 bytes. The rest is for the fragmentation that eviction causes.
 pub(crate) const PRODUCER_BYTES: usize = 320;
@@ -59,6 +68,7 @@ pub(crate) struct Producers {
     /// The first offset of the segments that the replay could not read, and their producers. The table cannot decide
     /// the batches of those.
     unread: Option<Box<(Offset, ProducerFilter)>>,
+    forgotten: Option<Box<Forgotten>>,
 }
 
 #[derive(Debug)]
@@ -200,6 +210,9 @@ impl Producers {
     /// Marks the table as unusable until [`Producers::finish_reading`].
     pub(crate) fn begin_reading(&mut self) {
         self.current = None;
+        if let Some(forgotten) = &mut self.forgotten {
+            forgotten.results.clear();
+        }
     }
 
     /// Marks the table as valid for segment `number`.
@@ -339,7 +352,18 @@ impl Producers {
     /// Removes the producers that have not written after the cutoff of their user, if it has one.
     pub(crate) fn evict(&mut self, cutoffs: &BTreeMap<Option<NameHash>, Instant>) {
         self.is_partial = true;
-        self.by_id.retain(|_, producer| cutoffs.get(&producer.user).is_none_or(|cutoff| producer.used > *cutoff));
+        let mut last_evicted = None;
+        self.by_id.retain(|_, producer| {
+            let is_kept = cutoffs.get(&producer.user).is_none_or(|cutoff| producer.used > *cutoff);
+            if !is_kept {
+                last_evicted = last_evicted.max(Some(producer.used));
+            }
+            is_kept
+        });
+
+        if let Some(used) = last_evicted {
+            self.forget_until(now_ms() as i64 + CLOCK_SKEW_MAX.as_millis() as i64 - used.elapsed().as_millis() as i64);
+        }
     }
 }
 
