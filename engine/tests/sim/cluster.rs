@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use turmoil::Sim;
+use walrus_common::level::{Level, Levels};
 use walrus_common::platform::disk::Disk;
 use walrus_common::platform::{Platform, disk};
 use walrus_common::sim::link_faults::PEER_PORT;
@@ -180,6 +181,13 @@ impl Host {
             flush_interval_ms: FLUSH_INTERVAL_MS,
             // Small enough that the simulated load is throttled now and then. With lazy disks, that would stop it.
             writeback_backlog_bytes: Some(if self.has_blackouts { 1 << 20 } else { 1024 }),
+            // Only below this level can a blackout leave a gap in a transaction. A lost disk can at any level, and the
+            // simulation loses too few for that.
+            levels: if self.has_blackouts && self.features.has(Feature::Transactions) {
+                Levels { max: Level(Level::SYNCED_TRANSACTIONS.0 - 1), ..defaults.levels }
+            } else {
+                defaults.levels
+            },
             ..defaults
         }
     }

@@ -38,6 +38,8 @@ impl Level {
     pub const VERIFIED_COPIES: Level = Level(8);
     /// Synced segments reuse expired files, which needs store format 7.
     pub const SYNCED_REUSE: Level = Level(8);
+    /// A partition with transactions has synced segments, whatever its topic's durability.
+    pub const SYNCED_TRANSACTIONS: Level = Level(8);
 }
 
 impl Default for Level {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
+use walrus_common::types::Durability;
 use walrus_metadata::state::{SegmentInfo, TopicConfig};
 use walrus_partitions::partition::Partition;
 use walrus_partitions::{Log, rollover};
@@ -42,8 +43,10 @@ pub(crate) fn roll_over_if_outdated(
     // A segment that is already sealed or fenced commits nothing more.
     let Some(open) = partition.led_segment().filter(|open| open.spec().uid.number == last.number) else { return };
     let spec = open.spec();
-    let is_outdated = spec.durability != config.effective_durability()
- || last.mirrored != config.is_mirror()
+    // Transactions may be the reason for a synced segment, and then the next one would be synced too.
+    let may_stay_synced = spec.durability == Durability::Synced && partition.is_transactional();
+    let is_outdated = spec.durability != config.effective_durability() && !may_stay_synced
+        || last.mirrored != config.is_mirror()
         // A segment that is smaller than necessary does no harm.
         || spec.segment_bytes > config.effective_segment_bytes()
         || log.led().get(spec.uid).is_some_and(|(_, leading)| leading.needed != commit_quorum(config, last));

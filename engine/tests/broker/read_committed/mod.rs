@@ -49,7 +49,7 @@ pub fn transactional_batch(values: &[&str], producer: (i64, i16, i32)) -> Bytes 
 
 /// A transactional producer that writes to partition 0 of [`TOPIC`].
 pub struct Producer {
-    client: Client,
+    pub client: Client,
     name: TransactionalId,
     id: i64,
     epoch: i16,
@@ -58,7 +58,10 @@ pub struct Producer {
 
 impl Producer {
     pub fn new(broker: &TestBroker, name: &str) -> Self {
-        let mut client = Client::connect(broker);
+        Producer::over(Client::connect(broker), name)
+    }
+
+    pub fn over(mut client: Client, name: &str) -> Self {
         let find = FindCoordinatorRequest::default().with_key(text(name)).with_key_type(1);
         assert_eq!(retry(|| client.call(&find, 2).error_code), 0);
         let name = TransactionalId(text(name));

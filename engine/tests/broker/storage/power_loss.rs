@@ -172,6 +172,25 @@ fn a_consumer_reaches_the_end_before_a_gap_and_an_open_transaction_behind_it() {
     assert_eq!(read_to_end(&mut client, 1, READ_COMMITTED, 1), [Seen::Record(1), Seen::Marker(3)]);
 }
 
+#[test]
+fn a_reboot_leaves_no_gap_in_a_transaction_on_a_page_cache_topic() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    assert_eq!(RawClient::connect(broker.address).call("REGISTER t durability=page-cache"), "OK");
+    let mut producer = Producer::over(Client::over(RawClient::connect(broker.address)), "p");
+    producer.send(&["committed"]).commit();
+    producer.send(&["open"]);
+    drop(broker);
+    reboot(dir.path());
+
+    let broker = Broker::start_in(dir.path(), &NO_PERIODIC_FSYNC);
+    producer.client = Client::over(RawClient::connect(broker.address));
+    producer.send(&["later"]).commit();
+    let mut client = RawClient::connect(broker.address);
+    assert_eq!([(); 3].map(|()| client.call("GET t g")), ["OK committed", "OK open", "OK later"]);
+    assert_eq!(client.json("STATE t")["possible_loss"], json!([]));
+}
+
 /// Returns true if the last segment of every topic has a clean marker.
 fn all_have_clean_markers(dir: &Path, topics: usize) -> bool {
     let bytes = std::fs::read(dir.join("fences")).unwrap_or_default();

@@ -115,9 +115,8 @@ pub fn run_with(plan: &Plan, binaries: &[PathBuf]) -> Option<Report> {
         }
     }
     report.violations.extend(transactional.into_iter().flat_map(|load| load.finish(&cluster)));
-    if plan.durability == Durability::Synced {
-        report.false_reports.extend(TRANSACTIONAL.iter().filter_map(|topic| cluster.reported_loss(topic)));
-    }
+    // A partition with transactions is synced, whatever its topic says.
+    report.false_reports.extend(TRANSACTIONAL.iter().filter_map(|topic| cluster.reported_loss(topic)));
     if plan.durability == Durability::Synced || flushed_often {
         report.false_reports.extend(cluster.reported_loss(EMPTY));
     }

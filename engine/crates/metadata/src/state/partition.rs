@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use walrus_common::counts::Holes;
 use walrus_common::level::is_default;
-use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
+use walrus_common::types::{Durability, Epoch, NodeId, Offset, PartitionId, SegmentUid, partition_name};
 
 use super::cursors::{CursorInfo, move_cursors};
 use super::survivor::SEGMENTS_SKIPPED;
@@ -69,7 +69,8 @@ pub struct SegmentInfo {
     /// Number of replicas that must store a record before it is acknowledged. Recovery relies on this number, even
     /// though [`AckPolicy::All`] waits for the other replicas too.
     pub write_quorum: u32,
-    /// True if the topic had [`TopicConfig::flush`], or was a mirror, when the segment was opened.
+    /// True if the segment is synced although its topic was not created so: the topic had [`TopicConfig::flush`] or was
+    /// a mirror, or the partition had [transactions](State::syncs_transactions), when the segment was opened.
     #[serde(default, skip_serializing_if = "is_default")]
     pub flush: bool,
     /// True if the topic was a mirror when the segment was opened. It then holds only copies, and may have holes.
@@ -247,6 +248,10 @@ impl State {
         let gap = (closing.possible_loss || partition.skips_ahead)
             .then(|| self.topic_of(partition).config.gap_end(partition.last(), closing));
         let mut next = open_segment(&self.topic_of(partition).config, &closing.next, at_ms);
+        let is_transactional = partition.transactions.is_some() || closing.stable_before.is_some();
+        if is_transactional && self.topic_of(partition).config.durability == Durability::PageCache {
+            next.flush |= self.syncs_transactions();
+        }
 
         let Some(partition) = self.last_at(closing.segment) else { return false };
         partition.changed = changed;

@@ -18,9 +18,9 @@ use std::time::Duration;
 use walrus_common::collections::CollectOrdered;
 use walrus_common::platform::clock::now_ms;
 pub use walrus_common::records::kafka::{Decision, Producer};
-use walrus_common::types::{Offset, PartitionId};
+use walrus_common::types::{Durability, Offset, PartitionId};
 use walrus_context::error::BrokerError;
-use walrus_metadata::state::PartitionInfo;
+use walrus_metadata::state::{PartitionInfo, State};
 
 pub use self::markers::{MARKERS_MAX, MarkerTarget, abort_orphan, marker_target, write_markers};
 use super::Log;
@@ -40,7 +40,7 @@ use crate::{producer_replay, rollover};
 #[cfg_attr(feature = "testing", visibility::make(pub))]
 async fn prepare(log: &Arc<Log>, partitions: &[Arc<Partition>]) -> Result<(), BrokerError> {
     let prepared = async {
-        let first_use: Vec<_> = partitions.iter().filter(|partition| !partition.is_transactional()).collect();
+        let first_use: Vec<_> = partitions.iter().filter(|partition| needs_rollover(log, partition)).collect();
         if !first_use.is_empty() {
             make_transactional(log, &first_use).await?;
         }
@@ -52,6 +52,13 @@ async fn prepare(log: &Arc<Log>, partitions: &[Arc<Partition>]) -> Result<(), Br
     };
     let limit = log.context.request_timeout();
     tokio::time::timeout(limit, prepared).await.unwrap_or_else(|_| Err(BrokerError::no_leader_for_append()))
+}
+
+/// Returns true if the partition is not transactional yet, or if its open segment is less durable than a transaction
+/// needs, because it was opened before the cluster's level rose.
+fn needs_rollover(log: &Log, partition: &Partition) -> bool {
+    let is_page_cache = partition.led_segment().is_some_and(|open| open.spec().durability == Durability::PageCache);
+    !partition.is_transactional() || is_page_cache && log.context.metadata.view(State::syncs_transactions)
 }
 
 /// Rolls the partitions over without changing their leader, and marks them as transactional in the same command.
