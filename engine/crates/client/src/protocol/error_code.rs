@@ -132,7 +132,7 @@ impl ErrorCode {
                 "Corrupt",
                 Retry::FailsAgain,
                 "The records are corrupt and no intact copy is available. This ends when they are repaired, or \
-                 are reported as a gap.",
+                 when an operator accepts their loss.",
             ),
             ErrorCode::Overloaded => (
                 "Overloaded",

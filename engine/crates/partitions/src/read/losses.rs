@@ -9,8 +9,8 @@
 //! client or another node passes an offset in an exact gap. The metadata holds
 //! both facts, so this survives restarts, and applies on every node.
 //!
-//! A gap that is not exact stops nobody. Every power cut leaves one in each busy `page-cache` partition, often without
-//! any lost record. The broker's own reads pass all gaps, so that compaction, offloading and the coordinators go on.
+//! A gap that is not exact stops no reader. Every power cut leaves one in each busy `page-cache` partition, often
+//! without a lost record. The broker's own reads pass all gaps, so that compaction, offloading and the coordinators go on.
 
 use std::ops::Range;
 
