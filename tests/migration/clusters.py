@@ -18,7 +18,8 @@ JAVA = [*support.JAVA, "-Xmx512m"]
 MODULES = "org.apache.kafka.common.security"
 # Exactly the permissions that the guide lists.
 ACLS = [("topic", "*", "read"), ("topic", "*", "describe_configs"), ("group", "*", "describe"),
-        ("group", "workers", "describe_configs"), ("broker", "kafka-cluster", "describe")]
+        ("group", "workers", "describe_configs"), ("broker", "kafka-cluster", "describe"),
+        ("broker", "kafka-cluster", "describe_configs")]
 
 
 class Clusters:

@@ -12,7 +12,7 @@ use walrus_server::kafka::request::Request;
 use walrus_server::kafka::wire::declared;
 use walrus_server::kafka::wire::{Decode, Encode, Malformed};
 
-use super::access::{acls, delegation_tokens, quotas, users};
+use super::access::{acls, backup, delegation_tokens, quotas, users};
 use super::admin::{cluster, configs, features, partitions, producers, reassignments, topic_partitions, topics};
 use super::groups::{admin, classic, consumer, offsets};
 use super::requirement::ClusterPermission::{OnCluster, OnSecureCluster};
@@ -121,6 +121,9 @@ table! {
     DescribeShareGroupOffsets needs PerResource => share_offsets::describe;
     AlterShareGroupOffsets needs PerResource => share_offsets::alter;
     DeleteShareGroupOffsets needs PerResource => share_offsets::delete;
+    ListShareGroups needs PerResource => admin::list_share_groups;
+    ExportAccess needs OnSecureCluster(Alter) => backup::export;
+    ImportAccess needs OnSecureCluster(Alter) => backup::import;
     CreateMirror needs PerResource => mirrors::create;
     DescribeMirror needs PerResource => mirrors::describe;
     AppendToMirror needs PerResource => mirrors::append;

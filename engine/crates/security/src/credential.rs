@@ -102,6 +102,14 @@ impl Credential {
         Ok(Credential { scram, iterations: Self::DEFAULT_ITERATIONS, salt, stored_key: key.clone(), server_key: key })
     }
 
+    /// Checks a credential that was deserialized from a client's request.
+    pub fn validate(&self) -> Result<(), SecurityError> {
+        check_iterations(self.iterations)?;
+        require((1..=SALT_BYTES_MAX).contains(&self.salt.expose().len()), "a salt must have 1 to 256 bytes")?;
+        let keys = [&self.stored_key, &self.server_key];
+        require(keys.iter().all(|key| key.expose().len() == self.scram.hash_bytes()), "a key has the wrong length")
+    }
+
     pub fn scram(&self) -> Scram {
         self.scram
     }

@@ -19,6 +19,7 @@ pub mod acl;
 mod credential;
 #[cfg_attr(not(feature = "crypto"), path = "no_crypto.rs")]
 mod crypto;
+mod export;
 pub mod fair_share;
 #[cfg(feature = "generate")]
 pub mod generate;

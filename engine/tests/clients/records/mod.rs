@@ -1,6 +1,7 @@
 //! End-to-end tests of the commands that move records: `produce`, `consume`, `topic backup` and `topic restore`.
 
 mod backup;
+mod backup_readers;
 #[cfg(target_os = "linux")]
 mod failover;
 mod mirror;

@@ -1,4 +1,4 @@
-//! Share groups in `group`, `consume --share`, the shell, backups and mirrors.
+//! Share groups in `group`, `consume --share`, and the shell.
 
 use std::process::Command;
 use std::time::Duration;
@@ -164,23 +164,6 @@ fn a_letter_that_is_too_large_does_not_repeat_the_copies_before_it() {
         cli.fails("group redrive g --from letters", "", "raise max.message.bytes");
         assert_eq!(cli.run("consume jobs"), fitting);
     }
-}
-
-#[test]
-fn a_backup_copies_a_queue_and_names_the_share_groups_that_it_omits() {
-    let (_old, old) = queue();
-    old.run("produce jobs a");
-    old.run("topic create dlq.jobs -c errors.deadletterqueue.group.enable=true");
-    let broker = Broker::start();
-    let new = Cli::of(&broker);
-    let dir = tempfile::tempdir().expect("temp dir");
-    let output = output_of(&mut old.command(&format!("topic backup jobs dlq.jobs --to {}", dir.path().display())), b"");
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && stderr.contains("share group `g`"), "{stderr}");
-    new.run(&format!("topic restore jobs dlq.jobs --from {}", dir.path().display()));
-    new.run("group alter g -c errors.deadletterqueue.topic.name=dlq.jobs");
-    new.run("group seek g --create --share --topic jobs --to first");
-    assert_eq!(new.run("consume jobs --share g"), "a\n");
 }
 
 #[test]

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use walrus_testkit::process::Broker;
 
-const ADMIN: &str = "--tls-ca walrus-certs/ca.pem --user admin --password-file walrus-certs/admin.password";
-const ALICE: &str = "--tls-ca walrus-certs/ca.pem --user alice --password-file one";
+pub const ADMIN: &str = "--tls-ca walrus-certs/ca.pem --user admin --password-file walrus-certs/admin.password";
+pub const ALICE: &str = "--tls-ca walrus-certs/ca.pem --user alice --password-file one";
 
 /// Runs `walrus-cli` in a directory that has a CA, a node's certificate, and the password files `one` and `two`.
 pub struct Cli {
@@ -38,7 +38,7 @@ impl Cli {
         self.dir.path().join(name).display().to_string()
     }
 
-    fn output(&self, arguments: &str, input: &str) -> Output {
+    pub fn output(&self, arguments: &str, input: &str) -> Output {
         let mut stdin = tempfile::tempfile().expect("a temporary file");
         stdin.write_all(input.as_bytes()).and_then(|()| stdin.rewind()).expect("is written");
         let mut command = crate::cli::unconfigured_command();

@@ -4,7 +4,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod group;
-mod partitions;
+pub(crate) mod partitions;
 mod position;
 pub(crate) mod topic;
 pub(crate) mod transaction;
@@ -19,7 +19,7 @@ use crate::output::table::cell;
 const SIMILARITY_MIN: f64 = 0.8;
 
 /// Parses the JSON reply to a request of the text protocol.
-fn parse_reply<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
+pub(crate) fn parse_reply<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
     serde_json::from_str(json).map_err(|error| {
         Failure::Refused(format!(
             "failed to parse the broker's reply: {error}; use a walrus-cli of the broker's release"

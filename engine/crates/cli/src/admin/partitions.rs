@@ -17,10 +17,10 @@ use crate::session::Session;
 
 /// All partitions of the cluster, by topic and index.
 #[derive(Debug)]
-pub(super) struct Partitions(BTreeMap<(String, i32), PartitionRow>);
+pub(crate) struct Partitions(BTreeMap<(String, i32), PartitionRow>);
 
 impl Partitions {
-    pub(super) fn load(session: &mut Session) -> Result<Self, Failure> {
+    pub(crate) fn load(session: &mut Session) -> Result<Self, Failure> {
         foreign::check_before_short_request(&session.config)?;
         let rows: Vec<PartitionRow> = parse_reply(session.client()?.topics()?)?;
         let keyed = rows.into_iter().map(|row| {
@@ -31,12 +31,12 @@ impl Partitions {
     }
 
     /// Returns `None` for a partition that is so new that the node has not opened it yet.
-    pub(super) fn get(&self, topic: &str, index: i32) -> Option<&PartitionRow> {
+    pub(crate) fn get(&self, topic: &str, index: i32) -> Option<&PartitionRow> {
         self.0.get(&(topic.to_owned(), index))
     }
 
     /// Returns each partition with its topic and index, in that order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, i32, &PartitionRow)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, i32, &PartitionRow)> {
         self.0.iter().map(|((topic, index), partition)| (topic.as_str(), *index, partition))
     }
 

@@ -1,4 +1,4 @@
-//! The requests for mirrors and other copies, which Walrus adds to the Kafka protocol. They are public for the
+//! The requests for mirrors, backups and other copies, which Walrus adds to the Kafka protocol. They are public for the
 //! broker's tests.
 
 use anyhow::{Result, ensure};
@@ -99,6 +99,7 @@ macro_rules! messages {
             $($(#[$field_doc])* pub $field: $type,)*
         }
 
+        #[allow(unused_variables, unused_mut, reason = "a request may have no fields")]
         impl Field for $name {
             fn write(&self, out: &mut impl BufMut, version: i16) -> Result<()> {
                 $(if messages!(@has version $($versions)?) {
@@ -221,5 +222,29 @@ messages! {
     FsyncRecordsResponse {
         error_code: i16,
         error_message: String,
+    }
+    /// Lists the share groups that the node coordinates, including those that have only settings.
+    ListShareGroupsRequest = 247 -> ListShareGroupsResponse {}
+    ListShareGroupsResponse {
+        error_code: i16,
+        groups: Vec<ListedShareGroup>,
+    }
+    ListedShareGroup {
+        name: String,
+        /// The topics that the group has subscribed to, whether or not it has start offsets in them.
+        topics: Vec<String>,
+    }
+    /// Reads the users with their credentials, the ACLs and the quotas.
+    ExportAccessRequest = 248 -> AccessResponse {}
+    /// Adds a part of an export to the cluster.
+    ImportAccessRequest = 249 -> AccessResponse {
+        /// A list of [`walrus_security::access::Change`] in JSON.
+        changes: Bytes,
+    }
+    AccessResponse {
+        error_code: i16,
+        error_message: String,
+        /// As in [`ImportAccessRequest`]. Only an export has any.
+        changes: Bytes,
     }
 }

@@ -160,6 +160,11 @@ pub(crate) fn describe_resource(
     })
 }
 
+/// Returns the value that a topic's setting from [`describe_resource`] has unless the topic sets it.
+pub(crate) fn default_of(setting: &DescribeConfigsResourceResult) -> Option<&str> {
+    setting.synonyms.iter().find(|it| it.source != SOURCE_TOPIC)?.value.as_deref()
+}
+
 /// Like [`alter`], for a group.
 pub(crate) fn alter_group(
     cluster: &mut Cluster,

@@ -20,6 +20,7 @@ mod reader;
 mod redrive;
 mod remote;
 mod share_consumer;
+mod share_groups;
 mod template;
 mod writer;
 

@@ -6,7 +6,8 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
 use kafka_protocol::messages::{
-    ConsumerGroupDescribeRequest, DescribeGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
+    ConsumerGroupDescribeRequest, DescribeClusterRequest, DescribeGroupsRequest, ListGroupsRequest,
+    OffsetCommitRequest, OffsetFetchRequest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,8 @@ use crate::kafka::{Cluster, KafkaError, To, check, group_coordinators, text, top
 
 /// Read in a bit set of authorized operations (KIP-430).
 const READ_BIT: i32 = 1 << 3;
+/// Describe in such a set.
+const DESCRIBE_BIT: i32 = 1 << 8;
 
 /// A committed offset.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +29,14 @@ pub(super) struct Committed {
 
 /// A group's offsets in one topic, by partition.
 pub(super) type Offsets = BTreeMap<i32, Committed>;
+
+/// Returns true if the user may describe the cluster. Otherwise [`list_groups`] omits groups without any sign.
+pub(super) fn sees_all_groups(cluster: &mut Cluster) -> Result<bool, KafkaError> {
+    let request = DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
+    let response = cluster.call(To::Any, &request)?;
+    check(response.error_code, response.error_message.as_deref())?;
+    Ok(response.cluster_authorized_operations & DESCRIBE_BIT != 0)
+}
 
 /// Returns all groups that the user may describe. Fails unless every coordinator is known to have answered.
 pub(super) fn list_groups(cluster: &mut Cluster) -> Result<Vec<ListedGroup>, KafkaError> {

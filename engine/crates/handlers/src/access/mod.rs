@@ -7,6 +7,7 @@
 //! succeed with an empty list, as in a new Kafka cluster, because admin tools send them automatically.
 
 pub(crate) mod acls;
+pub(crate) mod backup;
 pub(crate) mod delegation_tokens;
 pub(crate) mod quotas;
 pub(crate) mod users;

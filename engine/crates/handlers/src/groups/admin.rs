@@ -7,6 +7,7 @@ use walrus_context::access::{Operation, Resource, audit};
 use walrus_coordinators::groups::{Description, GroupError, GroupType};
 use walrus_server::kafka::errors::Code;
 use walrus_server::kafka::handler::RequestContext;
+use walrus_server::kafka::messages::backups::{ListShareGroupsRequest, ListShareGroupsResponse, ListedShareGroup};
 use walrus_server::kafka::messages::groups::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
     DescribedGroup, DescribedGroupMember, ListGroupsRequest, ListGroupsResponse, ListedGroup,
@@ -48,6 +49,31 @@ pub(crate) async fn list_groups<'a>(
         group_type: described.group_type.name(),
     });
     ListGroupsResponse { error_code, groups: groups.collect(), ..Default::default() }
+}
+
+/// Like [`list_groups`], for all that a backup must know to be a share group.
+pub(crate) async fn list_share_groups(
+    context: &RequestContext<'_>,
+    _: ListShareGroupsRequest,
+) -> ListShareGroupsResponse {
+    let broker = &context.broker;
+    let unavailable = || ListShareGroupsResponse { error_code: Code::CoordinatorNotAvailable, groups: Vec::new() };
+    if broker.groups.partitions().iter().any(|partition| lacks_coordinator(broker, partition.route())) {
+        return unavailable();
+    }
+
+    let may_describe = |resource: Resource<'_>| context.session.allows(Operation::Describe, resource);
+    let mut groups = Vec::new();
+    for coordinator in broker.groups.here() {
+        let Ok(listed) = coordinator.share_subscriptions().await else { return unavailable() };
+        for (name, mut topics) in listed {
+            if may_describe(Resource::Cluster) || may_describe(Resource::Group(&name)) {
+                topics.retain(|topic| may_describe(Resource::Topic(topic)));
+                groups.push(ListedShareGroup { name, topics });
+            }
+        }
+    }
+    ListShareGroupsResponse { error_code: Code::None, groups }
 }
 
 pub(crate) async fn describe_groups<'a>(

@@ -107,6 +107,9 @@ apis! {
     AlterShareGroupOffsets = 91, versions 0..=0, flexible from 0;
     DeleteShareGroupOffsets = 92, versions 0..=0, flexible from 0;
     /// The first of Walrus's own APIs. Keys must be below 256, because protocol detection relies on that.
+    ListShareGroups = 247, versions 0..=0, flexible from i16::MAX;
+    ExportAccess = 248, versions 0..=0, flexible from i16::MAX;
+    ImportAccess = 249, versions 0..=0, flexible from i16::MAX;
     CreateMirror = 250, versions 0..=0, flexible from i16::MAX;
     DescribeMirror = 251, versions 0..=1, flexible from i16::MAX;
     AppendToMirror = 252, versions 0..=0, flexible from i16::MAX;
@@ -118,7 +121,7 @@ impl Api {
     /// Returns true if Kafka does not have this API.
     #[cfg_attr(feature = "testing", visibility::make(pub))]
     pub(super) fn is_extension(self) -> bool {
-        self as i16 >= Api::CreateMirror as i16
+        self as i16 >= Api::ListShareGroups as i16
     }
 
     /// Returns true if this version belongs to transaction version 2 (KIP-890).

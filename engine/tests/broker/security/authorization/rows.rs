@@ -22,11 +22,11 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::records::Compression;
 use walrus_cli::mirror_messages::{
-    AppendToMirrorRequest, CreateMirrorRequest, DescribeMirrorRequest, FsyncRecordsRequest, PartitionCopies,
-    PromoteMirrorRequest,
+    AppendToMirrorRequest, CreateMirrorRequest, DescribeMirrorRequest, ExportAccessRequest, FsyncRecordsRequest,
+    ImportAccessRequest, ListShareGroupsRequest, PartitionCopies, PromoteMirrorRequest,
 };
 use walrus_security::acl::Operation::{
-    Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs, IdempotentWrite, Read, Write,
+    All, Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs, IdempotentWrite, Read, Write,
 };
 use walrus_security::acl::Resource::{Cluster, Group, Topic, TransactionalId};
 use walrus_security::acl::{AclFilter, Permission, Resource};
@@ -360,6 +360,9 @@ fn security() -> Vec<Row> {
         Row::kafka(&[(Alter, Cluster)], |_| deletion("bob")),
         Row::kafka(&[(Describe, Cluster)], |_| m::DescribeUserScramCredentialsRequest::default().with_users(None)),
         Row::kafka(&[(Alter, Cluster)], |_| upsertion("bob")),
+        Row::kafka(&[(All, Cluster)], |_| ExportAccessRequest {}),
+        Row::kafka(&[(All, Cluster)], |_| ImportAccessRequest { changes: "[]".into() }),
+        Row::kafka(&[], |_| ListShareGroupsRequest {}),
         Row::kafka(&[(DescribeConfigs, Cluster)], |_| m::DescribeClientQuotasRequest::default()),
         Row::kafka(&[(AlterConfigs, Cluster)], |_| {
             entity_quota(&[("user", Some("bob"))], "producer_byte_rate", Some(1000.0))

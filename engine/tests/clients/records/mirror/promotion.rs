@@ -169,3 +169,20 @@ fn a_copy_with_fewer_replicas_takes_writes_whenever_its_source_would() {
         Cli::of(&single).run(&format!("produce t --partition {partition} x"));
     }
 }
+
+#[test]
+fn a_share_group_that_has_read_nothing_keeps_its_settings() {
+    let pair = Pair::start();
+    let Pair { old, new, .. } = &pair;
+    old.run("group alter later -c share.delivery.count.limit=9");
+    pair.mirror("run orders --once");
+    assert_eq!(pair.mirror("promote orders --idle-for 0s")["groups"], json!(["later"]));
+    new.run("group seek later --create --share --topic orders --to first");
+    assert_eq!(describe_group(new, "later")["settings"]["share.delivery.count.limit"], "9");
+
+    new.run("group alter later -c share.delivery.count.limit=7");
+    old.run("topic create next");
+    pair.mirror("run next --once");
+    pair.mirror("promote next --idle-for 0s");
+    assert_eq!(describe_group(new, "later")["settings"]["share.delivery.count.limit"], "7");
+}

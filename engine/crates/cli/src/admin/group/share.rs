@@ -23,9 +23,6 @@ use crate::units::{show_age, show_duration};
 
 pub(crate) const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
-/// The remedy for a share group that a backup leaves out. A new group would skip the waiting records.
-pub(crate) const RECREATE: &str = "before its workers start, run `group alter` and `group seek --create --share`";
-
 pub(crate) fn is_share_group(group: &ListedGroup) -> bool {
     group.group_type.eq_ignore_ascii_case("share")
 }

@@ -13,7 +13,7 @@ use crate::admin::position::{Position, Selection};
 use crate::admin::{count, parse_reply};
 use crate::failure::Failure;
 use crate::kafka::Cluster;
-use crate::kafka::settings::{SOURCE_TOPIC, TOPIC_RESOURCE, describe_resource};
+use crate::kafka::settings::{TOPIC_RESOURCE, default_of, describe_resource};
 use crate::records::count_obsolete;
 use crate::session::Session;
 use crate::units::{now_ms, show_size, spell_ms};
@@ -52,7 +52,7 @@ impl Policy {
             let setting = settings.iter().find(|it| it.name.as_str() == name)?;
             let text = match changes.get(name) {
                 Some(Some(new)) => new.as_str(),
-                Some(None) => setting.synonyms.iter().find(|it| it.source != SOURCE_TOPIC)?.value.as_deref()?,
+                Some(None) => default_of(setting)?,
                 None => setting.value.as_deref()?,
             };
             Some(text.trim().to_ascii_lowercase())

@@ -51,7 +51,7 @@ pub(crate) enum TopicCommand {
     Trim(trim::TrimArgs),
     /// Verify a tiered topic's objects in the bucket, and replace the damaged ones whose records are still on disk
     Repair(repair::RepairArgs),
-    /// Copy topics, with their settings and their groups' offsets, to a directory
+    /// Copy topics with their settings and groups, and the users, ACLs and quotas, to a directory
     Backup(BackupArgs),
     /// Create topics from a backup or a bucket, or resume an interrupted restore
     Restore(RestoreArgs),

@@ -115,7 +115,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value))
 }
 
-/// Formats a setting that was changed. A duration is also spelled out, so that nobody takes `6m` for months.
+/// Formats a setting that was changed. A duration is also spelled out, because `6m` looks like months.
 pub(super) fn show_change(name: &str, value: Option<&str>) -> String {
     let Some(value) = value else { return format!("{name}=(default)") };
     match Setting::new(Some(value), SOURCE_TOPIC).limit() {

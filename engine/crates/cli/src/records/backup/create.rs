@@ -13,19 +13,19 @@ use serde::Deserialize;
 use serde_json::json;
 use walrus_client::Client;
 use walrus_client::protocol::TopicSettings;
-use walrus_common::collections::SortCold;
+use walrus_common::collections::{CollectOrdered, SortCold};
 use walrus_common::platform::atomic_file::sync_dir;
 
+use super::access::{self, Export};
 use super::files::{self, Summary};
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Partition, TEMPORARY, Topic};
+use super::readers::{Readers, TopicReaders};
 use super::topic_state::TopicState;
 use super::{Progress, at, stable, width};
-use crate::admin::group::share::{RECREATE, is_share_group};
 use crate::failure::Failure;
-use crate::kafka::{Cluster, EARLIEST, KafkaError, LATEST, settings};
+use crate::kafka::{Cluster, EARLIEST, KafkaError, LATEST, READ_UNCOMMITTED, settings};
 use crate::output;
-use crate::records::offsets::{self, Offsets};
-use crate::records::reader::{ChunkDecoder, Event, Ranges, Reader, all_partitions};
+use crate::records::reader::{ChunkDecoder, Event, Ranges, Reader};
 use crate::session::Session;
 use crate::units::{self, now_ms, show_size, show_time};
 
@@ -87,7 +87,13 @@ impl BackupArgs {
             dir.display()
         );
         let deleted: u64 = manifest.topics.iter().map(Topic::omitted).sum();
-        let fields = json!({ "topics": topics, "records": records, "bytes": bytes, "deleted_meanwhile": deleted });
+        let mut fields = json!({ "topics": topics, "records": records, "bytes": bytes, "deleted_meanwhile": deleted });
+        fields["warnings"] = manifest.warnings.clone().into();
+        if !manifest.access.is_empty() {
+            let access = access::summary(&manifest.access);
+            session.output.note(&format!("{COMPLETE} holds {access}; keep its password hashes private"));
+        }
+        manifest.warnings.iter().for_each(|warning| session.output.note(warning));
         manifest.topics.iter().filter_map(Topic::warning).for_each(|warning| session.output.note(&warning));
         session.output.done(fields, &message)?;
         if deleted == 0 { Ok(()) } else { Err(Failure::BackupOvertaken) }
@@ -122,7 +128,7 @@ impl BackupArgs {
 
         let started_ms = now_ms();
         // The groups are read first, so that none of them is ahead of the topics and records in the backup.
-        let mut groups = groups_by_topic(session, cluster)?;
+        let Readers { mut by_topic, share_groups, mut warnings } = Readers::load(session, cluster, &selection)?;
         let mut names = selection.clone();
         if names.is_empty() {
             let topics = cluster.metadata(None)?.topics.into_iter().filter(|topic| !topic.is_internal);
@@ -130,8 +136,23 @@ impl BackupArgs {
             names.sort_cold();
         }
 
-        let topics = names.iter().map(|name| describe(session, cluster, name, groups.remove(name).unwrap_or_default()));
-        let manifest = Manifest { cluster_id, started_ms, selection, topics: topics.collect::<Result<_, _>>()? };
+        let topics = names.iter().map(|it| describe(session, cluster, it, by_topic.remove(it).unwrap_or_default()));
+        let mut topics = topics.collect::<Result<Vec<_>, _>>()?;
+        set_ranges(cluster, &mut topics)?;
+
+        let omission = |reason: &str| format!("warning: the backup omits the users, ACLs and quotas: {reason}");
+        let mut access = Vec::new();
+        if selection.is_empty() {
+            match access::export(session, cluster)? {
+                Export::Changes(changes) => access = changes,
+                Export::Open => {}
+                Export::Unavailable(reason) => warnings.push(omission(reason)),
+            }
+        } else if access::has_login(session) {
+            warnings.push(omission("only a backup of all topics has them"));
+        }
+
+        let manifest = Manifest { cluster_id, started_ms, selection, topics, share_groups, access, warnings };
         manifest.save(dir)?;
         Ok(manifest)
     }
@@ -151,32 +172,8 @@ fn lock(dir: &Path) -> Result<File, Failure> {
     }
 }
 
-/// Returns the committed offsets of all consumer groups, by topic and group. Warns of each share group.
-fn groups_by_topic(
-    session: &Session,
-    cluster: &mut Cluster,
-) -> Result<BTreeMap<String, BTreeMap<String, Offsets>>, KafkaError> {
-    let mut topics = BTreeMap::<String, BTreeMap<String, Offsets>>::new();
-    for group in offsets::list_groups(cluster)? {
-        if is_share_group(&group) {
-            let name = output::table::cell(&group.group_id);
-            session.output.note(&format!("share group `{name}` is not backed up; after a restore and {RECREATE}"));
-            continue;
-        }
-        let group = group.group_id.to_string();
-        for (topic, offsets) in offsets::fetch(cluster, &group)? {
-            topics.entry(topic).or_default().insert(group.clone(), offsets);
-        }
-    }
-    Ok(topics)
-}
-
-fn describe(
-    session: &mut Session,
-    cluster: &mut Cluster,
-    name: &str,
-    mut groups: BTreeMap<String, Offsets>,
-) -> Result<Topic, Failure> {
+/// Returns a topic whose partitions have no offsets yet.
+fn describe(session: &mut Session, cluster: &mut Cluster, name: &str, readers: TopicReaders) -> Result<Topic, Failure> {
     let topic = cluster.topic(name)?;
     if topic.is_internal {
         return Err(Failure::Usage(format!(
@@ -194,19 +191,37 @@ fn describe(
     }
     let mut settings = settings::overrides(cluster, name)?;
     let register = register_pairs(state.register, &mut settings);
-    let indexes = all_partitions(&topic);
-    let starts = cluster.offsets(name, &indexes, EARLIEST)?;
-    let ends = cluster.offsets(name, &indexes, LATEST)?;
-    let ranges = starts.into_iter().zip(ends).map(|(start, end)| start..end);
-    groups.values_mut().for_each(|offsets| offsets.retain(|partition, _| (*partition as usize) < indexes.len()));
+    let count = topic.partitions.len();
+    let exists = |partition: &i32| (*partition as usize) < count;
+    let TopicReaders { mut groups, mut start_offsets, mut cursors } = readers;
+    groups.values_mut().for_each(|offsets| offsets.retain(|partition, _| exists(partition)));
+    start_offsets.values_mut().chain(cursors.values_mut()).for_each(|all| all.retain(|partition, _| exists(partition)));
     Ok(Topic {
         name: name.into(),
         id: topic.topic_id.to_string(),
         register,
         settings,
         groups,
-        partitions: ranges.map(|offsets| Partition { offsets, file: Summary::default() }).collect(),
+        start_offsets,
+        cursors,
+        partitions: (0..count).map(|_| Partition { offsets: 0..0, file: Summary::default() }).collect(),
     })
+}
+
+/// Sets the offsets to copy. All ends are read with one request to each leader, so that only a transaction that is
+/// open at that moment can lie partly before them.
+fn set_ranges(cluster: &mut Cluster, topics: &mut [Topic]) -> Result<(), KafkaError> {
+    let names: Vec<String> = topics.iter().map(|topic| topic.name.clone()).collect();
+    let indexes = topics.iter().map(|topic| (0..topic.partitions.len() as i32).collect::<Vec<_>>());
+    let wanted = names.iter().map(String::as_str).zip(indexes).collect_ordered();
+    let starts = cluster.list_offsets(&wanted, EARLIEST, READ_UNCOMMITTED)?;
+    let ends = cluster.list_offsets(&wanted, LATEST, READ_UNCOMMITTED)?;
+    for (topic, name) in topics.iter_mut().zip(names.iter().map(String::as_str)) {
+        for (index, partition) in topic.partitions.iter_mut().enumerate() {
+            partition.offsets = starts[name][index]..ends[name][index];
+        }
+    }
+    Ok(())
 }
 
 /// Returns `register` as it is written in `REGISTER`. Moves a `segment.bytes` that Kafka would reject from `settings`

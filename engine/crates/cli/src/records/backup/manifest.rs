@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::ops::Range;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use walrus_common::platform::atomic_file::sync_dir;
+use walrus_security::access::Change;
 
 use super::files::Summary;
 use super::{at, corrupt, width};
@@ -22,7 +24,12 @@ pub(super) const COMPLETE: &str = "manifest.json";
 pub(super) const INCOMPLETE: &str = "incomplete.json";
 /// A manifest that is being written.
 pub(super) const TEMPORARY: &str = "manifest.tmp";
-const VERSION: u64 = 1;
+const VERSION: u64 = 2;
+
+/// Offsets by partition.
+pub(super) type Positions = BTreeMap<i32, u64>;
+/// The settings that are set on a share group.
+pub(super) type GroupSettings = BTreeMap<String, String>;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -32,6 +39,14 @@ pub(super) struct Manifest {
     /// The topics that the command named, in order. Empty stands for all.
     pub(super) selection: Vec<String>,
     pub(super) topics: Vec<Topic>,
+    #[serde(default)]
+    pub(super) share_groups: BTreeMap<String, GroupSettings>,
+    /// The changes that create the users, ACLs and quotas. They hold the hashes of the passwords.
+    #[serde(default)]
+    pub(super) access: Vec<Change>,
+    /// What the backup omits, apart from records. A restore repeats these warnings.
+    #[serde(default)]
+    pub(super) warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,6 +60,12 @@ pub(super) struct Topic {
     /// The Kafka settings that are set on the topic.
     pub(super) settings: BTreeMap<String, String>,
     pub(super) groups: BTreeMap<String, Offsets>,
+    /// By share group. A group reads the partitions that it lacks from their beginning.
+    #[serde(default)]
+    pub(super) start_offsets: BTreeMap<String, Positions>,
+    /// The cursors of `GET`, by name.
+    #[serde(default)]
+    pub(super) cursors: BTreeMap<String, Positions>,
     pub(super) partitions: Vec<Partition>,
 }
 
@@ -97,19 +118,26 @@ impl Manifest {
             let path = path.display();
             return Err(Failure::Refused(format!("{path} has format version {version}; use a newer walrus-cli")));
         }
-        if document["version"] != VERSION || document["checksum"] != checksum(&document["backup"]) {
+        let is_first_format = document["version"] == 1;
+        if !(is_first_format || document["version"] == VERSION) || document["checksum"] != checksum(&document["backup"])
+        {
             return Err(corrupt(&path, "has a checksum mismatch"));
         }
 
         let mut manifest = Manifest::deserialize(&document["backup"]).map_err(invalid)?;
+        if is_first_format {
+            let text = "warning: a backup of format 1 has no share groups, cursors, users, ACLs or quotas";
+            manifest.warnings.push(text.into());
+        }
         for topic in &mut manifest.topics {
-            // This version of the format has both names for the setting, and `REGISTER` only one.
+            // The first format has both names for the setting, and `REGISTER` only one.
             topic.register = topic.register.replace(" tier=", " durability=");
         }
 
         // A name becomes part of a path, and a partition number becomes an index.
         let is_valid = |topic: &Topic| {
-            let mut partitions = topic.groups.values().flat_map(Offsets::keys);
+            let others = topic.start_offsets.values().chain(topic.cursors.values()).flat_map(Positions::keys);
+            let mut partitions = topic.groups.values().flat_map(Offsets::keys).chain(others);
             !matches!(&*topic.name, "" | "." | "..")
                 && !topic.name.contains('/')
                 && partitions.all(|partition| (0..topic.partitions.len() as i32).contains(partition))
@@ -132,7 +160,7 @@ impl Manifest {
         let write = || {
             let backup = serde_json::to_value(self)?;
             let document = json!({ "version": VERSION, "checksum": checksum(&backup), "backup": backup });
-            let mut file = File::create(dir.join(TEMPORARY))?;
+            let mut file = create(&dir.join(TEMPORARY), !self.access.is_empty())?;
             file.write_all(format!("{document:#}\n").as_bytes())?;
             file.sync_all()?;
             fs::rename(dir.join(TEMPORARY), dir.join(INCOMPLETE))?;
@@ -140,6 +168,22 @@ impl Manifest {
         };
         write().map_err(at(&dir.join(INCOMPLETE)))
     }
+}
+
+/// Creates an empty file. With `is_secret`, fails unless only its owner can open it.
+fn create(path: &Path, is_secret: bool) -> io::Result<File> {
+    // A file that an interrupted run has left would keep its mode, and others may have it open.
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let file = File::options().write(true).create_new(true).mode(if is_secret { 0o600 } else { 0o666 }).open(path)?;
+    if is_secret && file.metadata()?.mode() & 0o077 != 0 {
+        return Err(io::Error::other(
+            "this file system cannot keep the password hashes private; choose another directory, or name the topics",
+        ));
+    }
+    Ok(file)
 }
 
 fn checksum(backup: &Value) -> u32 {

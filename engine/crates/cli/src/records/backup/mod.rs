@@ -1,10 +1,13 @@
 //! `topic backup` and `topic restore`. The format and the guarantees are described in `docs/backup.md`.
 
+mod access;
 mod create;
 mod files;
 mod from_bucket;
+mod groups;
 mod manifest;
 mod pace;
+mod readers;
 mod restore;
 mod stable;
 mod target;

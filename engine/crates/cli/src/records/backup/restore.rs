@@ -3,23 +3,20 @@
 //! A restore creates each topic as a mirror of its backup, and promotes it at the end. It therefore keeps the offsets,
 //! and needs no state of its own to resume. Nothing is written until all topics have passed their checks.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use walrus_common::collections::CollectOrdered;
 use walrus_common::records::kafka::batches;
 
+use super::access::{self, AccessChoice, Difference};
+use super::groups::MissingSettings;
 use super::manifest::{COMPLETE, INCOMPLETE, Manifest, Topic};
 use super::target::Target;
 use super::{Progress, corrupt, files, from_bucket};
-use crate::admin::group::share::is_share_group;
 use crate::failure::Failure;
-use crate::kafka::Cluster;
 use crate::output;
-use crate::output::table::cell;
 use crate::records::destination::Destination;
-use crate::records::offsets;
 use crate::records::reader::Chunk;
 use crate::session::Session;
 use crate::units::{now_ms, show_time};
@@ -52,9 +49,12 @@ pub(crate) struct RestoreArgs {
     /// Required if a topic's retention would delete restored records at once
     #[arg(long, value_enum)]
     pub(super) retention: Option<Retention>,
-    /// Do not restore the offsets of consumer groups
+    /// Do not restore consumer groups, share groups and cursors
     #[arg(long)]
     no_groups: bool,
+    /// What to do with the backup's users, ACLs and quotas; required unless the cluster is new or has them all
+    #[arg(long, value_enum, conflicts_with_all = ["remote", "check"])]
+    access: Option<AccessChoice>,
     /// Only check that the backup or the bucket is complete and intact; needs no cluster
     #[arg(long, conflicts_with_all = ["rename", "retention", "no_groups"])]
     pub(super) check: bool,
@@ -88,12 +88,14 @@ impl RestoreArgs {
     fn restore_backup(&self, session: &Session, dir: &Path) -> Result<(), Failure> {
         let manifest = load(dir)?;
         let topics = self.select(dir, &manifest)?;
+        manifest.warnings.iter().for_each(|warning| session.output.note(warning));
         topics.iter().filter_map(|topic| topic.warning()).for_each(|warning| session.output.note(&warning));
         let records: u64 = topics.iter().map(|topic| topic.records()).sum();
         let contents =
             format!("{} of {}", output::count(records, "record"), output::count(topics.len() as u64, "topic"));
         let mut fields = json!({ "topics": topics.len(), "records": records, "started_ms": manifest.started_ms });
         fields["deleted_meanwhile"] = topics.iter().map(|topic| topic.omitted()).sum::<u64>().into();
+        fields["warnings"] = manifest.warnings.clone().into();
         if self.check {
             let progress = Progress::new(session, "Checking", records);
             for topic in topics {
@@ -106,31 +108,71 @@ impl RestoreArgs {
             return Ok(session.output.done(fields, &message)?);
         }
 
-        let mut destination = Destination::connect(&session.config)?;
-        if !self.no_groups {
-            check_groups(destination.cluster(), &topics)?;
+        let present = self.write(session, dir, &manifest, &topics)?;
+        if present > 0 {
+            session.output.note(&format!("resumed after {}", output::count(present, "restored record")));
         }
+        fields["already_restored"] = present.into();
+        Ok(session.output.done(fields, &format!("restored {contents}"))?)
+    }
+
+    /// Checks everything, and then restores it. Returns the number of records that earlier runs had written.
+    fn write(&self, session: &Session, dir: &Path, manifest: &Manifest, topics: &[&Topic]) -> Result<u64, Failure> {
+        let mut destination = Destination::connect(&session.config)?;
+        let has_access = self.restores_access(session, manifest);
+        if has_access {
+            Difference::plan(session, destination.cluster(), manifest, self.access)?;
+        }
+        let mut settings = MissingSettings::default();
+        if !self.no_groups {
+            let rename = self.rename.as_deref();
+            settings = MissingSettings::plan(destination.cluster(), manifest, topics, rename, &session.output)?;
+        }
+        let records = topics.iter().map(|topic| topic.records()).sum();
         let progress = Progress::new(session, "Checking", records);
-        let targets = topics.iter().map(|topic| self.prepare(&mut destination, dir, &manifest, topic, &progress));
+        let targets = topics.iter().map(|topic| self.prepare(&mut destination, dir, manifest, topic, &progress));
         let targets = targets.collect::<Result<Vec<_>, _>>()?;
         drop(progress);
+
+        // The ACLs that deny must be there before the records. Checking the files takes long, so compare again.
+        if has_access {
+            let cluster = destination.cluster();
+            Difference::plan(session, cluster, manifest, self.access)?.restore(session, cluster)?;
+        }
+
         let unfinished = |failure| {
             Failure::Refused(format!("{failure}. The restore is incomplete; run the same command to resume it"))
         };
         // All topics are created first, so that no client creates an ordinary one with such a name meanwhile.
         let mirrors = targets.iter().map(|target| target.begin(&mut destination, &session.output));
         let mirrors = mirrors.collect::<Result<Vec<_>, _>>().map_err(unfinished)?;
+
+        // A queue opens only once its groups have their settings, which need their dead-letter topics.
+        let (first, rest): (Vec<_>, Vec<_>) =
+            targets.iter().zip(mirrors).partition(|(target, _)| settings.waits_for(target.name()));
         let progress = Progress::new(session, "Restoring", records);
         let mut present = 0;
-        for (target, mirror) in targets.iter().zip(mirrors) {
+        for (target, mirror) in first {
             present += target.restore(&mut destination, mirror, dir, &progress).map_err(unfinished)?;
         }
-        drop(progress);
-        if present > 0 {
-            session.output.note(&format!("resumed after {}", output::count(present, "restored record")));
+        settings.restore(destination.cluster()).map_err(unfinished)?;
+        for (target, mirror) in rest {
+            present += target.restore(&mut destination, mirror, dir, &progress).map_err(unfinished)?;
         }
-        fields["already_restored"] = present.into();
-        Ok(session.output.done(fields, &format!("restored {contents}"))?)
+        Ok(present)
+    }
+
+    /// Returns true if the backup has users, ACLs or quotas, and the command is meant to restore them.
+    fn restores_access(&self, session: &Session, manifest: &Manifest) -> bool {
+        if manifest.access.is_empty() {
+            return false;
+        }
+        let is_whole = self.topics.is_empty() && self.rename.is_none();
+        if self.access.is_none() && !is_whole {
+            let access = access::summary(&manifest.access);
+            session.output.note(&format!("the backup's {access} are left out; `--access add` restores them"));
+        }
+        self.access.map_or(is_whole, |choice| choice == AccessChoice::Add)
     }
 
     fn select<'a>(&self, dir: &Path, manifest: &'a Manifest) -> Result<Vec<&'a Topic>, Failure> {
@@ -179,32 +221,15 @@ impl RestoreArgs {
 
         let source = format!("backup {} of topic {}", manifest.started_ms, topic.id);
         let target = Target::inspect(destination, name, source, topic, ranges, settings, !self.no_groups)?;
-        if let Some(limit) = exceeded_retention(topic, oldest_ms).filter(|_| self.retention.is_none()) {
-            return Err(would_expire(&topic.name, limit, &topic.settings[limit]));
+        if self.retention.is_none() {
+            let mut effective = target.defaults(destination.cluster())?;
+            effective.extend(topic.settings.clone());
+            if let Some(limit) = exceeded_retention(topic, &effective, oldest_ms) {
+                return Err(would_expire(&topic.name, limit, &effective[limit]));
+            }
         }
         Ok(target)
     }
-}
-
-/// Fails if a group of `topics` cannot take its offsets, which are committed only after the records have been written.
-fn check_groups(cluster: &mut Cluster, topics: &[&Topic]) -> Result<(), Failure> {
-    let groups: BTreeSet<&str> =
-        topics.iter().flat_map(|topic| topic.groups.keys()).map(String::as_str).collect_ordered();
-    if groups.is_empty() {
-        return Ok(());
-    }
-    let refusal = |text: String| Failure::Refused(format!("{text}, or add --no-groups"));
-    let listed = offsets::list_groups(cluster)?;
-    if let Some(taken) = listed.iter().find(|it| is_share_group(it) && groups.contains(it.group_id.as_str())) {
-        let group = cell(&taken.group_id);
-        return Err(refusal(format!("the backup's consumer group `{group}` is a share group here; delete it")));
-    }
-    for group in groups {
-        if !offsets::may_commit(cluster, group)? {
-            return Err(refusal(format!("you may not set the offsets of group `{}`; get Read on it", cell(group))));
-        }
-    }
-    Ok(())
 }
 
 fn load(dir: &Path) -> Result<Manifest, Failure> {
@@ -248,14 +273,14 @@ pub(super) fn read_partition(
 }
 
 /// Returns the name of a retention setting that the topic's records exceed.
-fn exceeded_retention(topic: &Topic, oldest_ms: i64) -> Option<&'static str> {
-    if topic.settings.get("cleanup.policy").is_some_and(|policy| !policy.contains("delete")) {
+fn exceeded_retention(topic: &Topic, settings: &BTreeMap<String, String>, oldest_ms: i64) -> Option<&'static str> {
+    if settings.get("cleanup.policy").is_some_and(|policy| !policy.contains("delete")) {
         return None;
     }
     let largest_bytes = topic.partitions.iter().map(|partition| partition.file.bytes as i64).max().unwrap_or(0);
     let uses = [("retention.ms", now_ms().saturating_sub(oldest_ms)), ("retention.bytes", largest_bytes)];
     uses.into_iter().find_map(|(name, used)| {
-        let limit: i64 = topic.settings.get(name)?.parse().ok()?;
+        let limit: i64 = settings.get(name)?.parse().ok()?;
         (0..used).contains(&limit).then_some(name)
     })
 }

@@ -11,7 +11,7 @@ use walrus_partitions::ends::Ends;
 
 use super::partition::{MemberHash, Outcomes, RecordState, SharePartition};
 use super::{ShareGroup, ShareMember};
-use crate::groups::{Description, GroupType, PartitionRef};
+use crate::groups::{Coordinator, Description, GroupError, GroupType, PartitionRef};
 
 /// Maximum number of locks that are listed for a partition. Those with the lowest offsets come first.
 const LISTED_LOCKS_MAX: usize = 200;
@@ -195,5 +195,17 @@ impl ShareDescription {
     /// Iterates over the group's topics with their partitions.
     pub fn topics(&self) -> impl Iterator<Item = (&String, &[SharePartitionDescription])> {
         self.partitions.chunk_by(|a, b| a.topic == b.topic).map(|partitions| (&partitions[0].topic, partitions))
+    }
+}
+
+impl Coordinator {
+    /// Returns each share group with the topics that it has subscribed to. Unlike `ListGroups`, this includes the
+    /// groups that have only settings.
+    pub async fn share_subscriptions(&self) -> Result<Vec<(String, Vec<String>)>, GroupError> {
+        let listing = self.state.with(|state, _| {
+            let shares = state.groups.iter().filter_map(|(name, group)| Some((name, group.share.as_ref()?)));
+            Ok(shares.map(|(name, share)| (name.clone(), share.topics.keys().cloned().collect())).collect())
+        });
+        listing.await
     }
 }

@@ -2,6 +2,7 @@
 //! Kafka's schemas, which a test checks. A nullable response field need not be an `Option`.
 
 pub mod access;
+pub mod backups;
 pub mod cluster;
 pub mod configs;
 pub mod delegation_tokens;

@@ -89,6 +89,7 @@ macro_rules! message {
         #[cfg(feature = "testing")]
         impl $(<$lifetime>)? $crate::kafka::wire::declared::Declared for $name $(<$lifetime>)? {
             fn declared() -> $crate::kafka::wire::declared::Type {
+                #[allow(unused_imports, reason = "a request may have no fields")]
                 use $crate::kafka::wire::declared::{Declared, Field, Type};
                 Type::Struct(vec![$(Field {
                     name: stringify!($field),

@@ -9,8 +9,7 @@ mod transfer;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::DescribeShareGroupOffsetsRequest;
-use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
+use kafka_protocol::messages::ListConfigResourcesRequest;
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use walrus_common::collections::CollectOrdered;
 
@@ -22,10 +21,11 @@ use super::survey::Pair;
 use super::topics::Stage;
 use crate::admin::group::share::is_share_group;
 use crate::failure::Failure;
-use crate::kafka::settings::{SOURCE_GROUP, describe_group_with_sources};
+use crate::kafka::settings::{GROUP_RESOURCE, SOURCE_GROUP, describe_group_with_sources};
 use crate::kafka::{Cluster, KafkaError, To, check, text};
 use crate::output::table::cell;
 use crate::records::offsets::{self, Committed, Offsets};
+use crate::records::share_groups;
 
 const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
 /// Kafka's default, and how Walrus reports a group without a limit.
@@ -55,6 +55,8 @@ struct Group {
     has_members: bool,
     /// By topic. A share group that has not yet fetched from a topic has an entry without partitions.
     offsets: BTreeMap<String, Offsets>,
+    /// It is a share group without a start offset in any topic. Nothing tells which topics it is for.
+    is_unread: bool,
     /// The values that are in effect for a share group.
     settings: BTreeMap<String, String>,
     /// The names of the settings that are set on the group.
@@ -67,6 +69,7 @@ impl Group {
             kind,
             has_members: false,
             offsets: BTreeMap::new(),
+            is_unread: kind == Kind::Share,
             settings: BTreeMap::new(),
             overrides: BTreeSet::new(),
         }
@@ -76,7 +79,9 @@ impl Group {
         if self.kind == Kind::Consumer {
             self.offsets = offsets::fetch_stable(cluster, name, |topic| topics.contains(topic))?;
         } else {
-            self.offsets = cluster.retry(|cluster| start_offsets(cluster, name, topics))?;
+            self.offsets = share_groups::start_offsets(cluster, name)?;
+            self.is_unread = self.offsets.is_empty();
+            self.offsets.retain(|topic, _| topics.contains(topic.as_str()));
         }
         Ok(())
     }
@@ -89,6 +94,11 @@ impl Group {
             self.settings.insert(setting.name.to_string(), setting.value.unwrap_or_default().to_string());
         }
         Ok(())
+    }
+
+    /// Returns true if the promotion of the selected topics takes this group of the source along.
+    fn is_copied(&self) -> bool {
+        self.is_unread || !self.offsets.is_empty()
     }
 
     /// Returns each offset with its topic and partition.
@@ -115,59 +125,58 @@ impl Group {
     }
 }
 
-fn start_offsets(
-    cluster: &mut Cluster,
-    group: &str,
-    topics: &BTreeSet<&str>,
-) -> Result<BTreeMap<String, Offsets>, KafkaError> {
-    let asked = DescribeShareGroupOffsetsRequestGroup::default().with_group_id(text(group).into()).with_topics(None);
-    let request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![asked]);
-    let message = format!("failed to read the start offsets of share group `{}`", cell(group));
-    let mut found = BTreeMap::<String, Offsets>::new();
-    for described in cluster.call(To::Coordinator(group), &request)?.groups {
-        check(described.error_code, Some(&message))?;
-        for topic in described.topics.into_iter().filter(|topic| topics.contains(topic.topic_name.as_str())) {
-            let offsets = found.entry(topic.topic_name.to_string()).or_default();
-            for partition in topic.partitions {
-                check(partition.error_code, Some(&message))?;
-                if partition.start_offset >= 0 {
-                    let start = Committed { offset: partition.start_offset, metadata: String::new() };
-                    offsets.insert(partition.partition_index, start);
-                }
-            }
-        }
-    }
-    Ok(found)
-}
-
 /// The groups of one cluster.
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     by_name: BTreeMap<String, Group>,
     /// The groups that could not be read, each with the reason. They may concern the selected topics.
     unreadable: BTreeMap<String, String>,
+    /// The permission without which the cluster may have hidden some groups.
+    missing_permission: Option<&'static str>,
 }
 
 impl Groups {
-    /// Reads the source's groups that have members or offsets in the topics of `pairs`.
+    /// Reads the source's groups that have members or offsets in the topics of `pairs`, and the share groups that
+    /// have read nothing.
     pub(super) fn in_source(pool: &mut Pool<'_>, pairs: &[&Pair]) -> Result<Self, Failure> {
         let topics: BTreeSet<&str> = pairs.iter().map(|pair| pair.name()).collect_ordered();
-        let listed = pool.source().query(offsets::list_groups)?;
+        let mut listed = pool.source().query(offsets::list_groups)?;
+        let sees_all = pool.source().query(offsets::sees_all_groups)?;
+        let configured = pool.source().query(names_with_settings)?;
+        let known: BTreeSet<String> = listed.iter().map(|it| it.group_id.to_string()).collect_ordered();
+        listed.extend(
+            configured
+                .iter()
+                .flatten()
+                .filter(|name| !known.contains(*name))
+                .map(|name| ListedGroup::default().with_group_id(text(name).into()).with_group_type(text("share"))),
+        );
         let read = |cluster: &mut Cluster, listed: &ListedGroup| {
             let mut group = Group::new(Kind::of(listed));
+            if !known.contains(listed.group_id.as_str()) {
+                // The name has only settings, which may be meant for another kind of group.
+                group.read_settings(cluster, &listed.group_id)?;
+                group.is_unread = group.overrides.iter().any(|setting| is_share_setting(setting));
+                return Ok(group);
+            }
             group.read_offsets(cluster, &listed.group_id, &topics)?;
             group.has_members = match cluster.retry(|cluster| members::assigned_topics(cluster, listed))? {
                 Some(assigned) => assigned.iter().any(|topic| topics.contains(topic.as_str())),
                 None => !group.offsets.is_empty(),
             };
-            if group.kind == Kind::Share && !group.offsets.is_empty() {
+            if group.kind == Kind::Share && group.is_copied() {
                 group.read_settings(cluster, &listed.group_id)?;
             }
             Ok(group)
         };
         let results = pool.map(&listed, |source, _, listed| tolerate(source.query(|cluster| read(cluster, listed))))?;
         let mut groups = Groups::collect(listed.iter().map(|it| it.group_id.to_string()), results);
-        groups.by_name.retain(|_, group| group.has_members || !group.offsets.is_empty());
+        groups.by_name.retain(|_, group| group.has_members || group.is_copied());
+        if !sees_all {
+            groups.missing_permission = Some("Describe");
+        } else if configured.is_none() {
+            groups.missing_permission = Some("DescribeConfigs");
+        }
         Ok(groups)
     }
 
@@ -211,16 +220,22 @@ impl Groups {
         groups
     }
 
-    /// Returns the groups that have offsets.
+    /// Returns the groups that a promotion copies.
     pub(super) fn names(&self) -> Vec<&str> {
-        self.by_name.iter().filter(|(_, group)| !group.offsets.is_empty()).map(|(name, _)| name.as_str()).collect()
+        self.by_name.iter().filter(|(_, group)| group.is_copied()).map(|(name, _)| name.as_str()).collect()
     }
 
-    /// Returns a finding for each group that could not be read.
+    /// Returns a finding for each group that could not be read, and one if some may be hidden.
     pub(super) fn unreadable(&self) -> impl Iterator<Item = Finding> {
-        self.unreadable.iter().map(|(name, reason)| {
+        let hidden = self.missing_permission.map(|permission| {
+            Finding::cannot_tell(format!(
+                "cannot tell whether the source hides groups; give its user {permission} on the cluster"
+            ))
+        });
+        let unreadable = self.unreadable.iter().map(|(name, reason)| {
             Finding::cannot_tell(format!("cannot tell where group `{}` is: {reason}", cell(name))).of_group(name)
-        })
+        });
+        hidden.into_iter().chain(unreadable)
     }
 
     /// Returns the groups that have members, or have moved since `earlier`. Consumers that assign partitions
@@ -279,6 +294,27 @@ impl Groups {
         }
         findings
     }
+}
+
+/// Returns the names that have group settings, whether or not such a group exists. Returns `None` if the user may not
+/// list them.
+fn names_with_settings(cluster: &mut Cluster) -> Result<Option<Vec<String>>, KafkaError> {
+    // Kafka has share groups, and lists these names (KIP-1142), from 4.1 on.
+    if !cluster.supports::<ListConfigResourcesRequest>(1) {
+        return Ok(Some(share_groups::subscriptions(cluster)?.unwrap_or_default().into_keys().collect()));
+    }
+    let request = ListConfigResourcesRequest::default().with_resource_types(vec![GROUP_RESOURCE]);
+    let response = cluster.call(To::Any, &request)?;
+    if response.error_code == ResponseError::ClusterAuthorizationFailed.code() {
+        return Ok(None);
+    }
+    check(response.error_code, Some("failed to list the groups that have settings"))?;
+    Ok(Some(response.config_resources.iter().map(|it| it.resource_name.to_string()).collect()))
+}
+
+/// Returns false for the settings of the other kinds of group, which Kafka accepts on any name.
+fn is_share_setting(name: &str) -> bool {
+    !["consumer.", "streams."].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Returns true if Walrus has settings under this name. They are not listed as a group, but keep a consumer group from

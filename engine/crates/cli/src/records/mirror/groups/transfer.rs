@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use walrus_common::collections::CollectOrdered;
 
-use super::{Group, Groups, Kind};
-use crate::admin::group::share;
+use super::{Group, Groups, Kind, is_share_setting};
+use crate::admin::group::share::{self, DEAD_LETTER_TOPIC};
 use crate::failure::Failure;
 use crate::kafka::settings::alter_group;
 use crate::kafka::{Cluster, KafkaError};
@@ -18,7 +18,6 @@ use crate::records::mirror::promote::Review;
 use crate::records::mirror::settings::{BothSettings, Rejection, alter_each};
 use crate::records::offsets::{self, Offsets};
 
-const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 /// Walrus's limit on the metadata of an offset. Kafka's is the same unless `offset.metadata.max.bytes` is raised.
 const METADATA_BYTES_MAX: usize = 4096;
 
@@ -54,7 +53,11 @@ impl Transfer {
 
         let mut changes = Vec::new();
         for (name, group) in &groups.by_name {
-            let Some(copy) = copies.by_name.get(name).filter(|_| !group.offsets.is_empty()) else { continue };
+            let Some(copy) = copies.by_name.get(name).filter(|_| group.is_copied()) else { continue };
+            // An earlier promotion has copied its settings, and it has been at work in Walrus since.
+            if group.is_unread && copy.kind == Kind::Share && !copy.is_unread {
+                continue;
+            }
             if copy.kind != group.kind {
                 let cause = format!("these {}s are {}s in Walrus", group.kind.name(), copy.kind.name());
                 let remedy = "delete them there with `group delete`, and any settings with `group alter --reset`";
@@ -67,11 +70,7 @@ impl Transfer {
                 review.obstacles().add_name("these groups have members in Walrus", name, "stop their consumers");
             }
 
-            // Kafka also accepts the settings of the other kinds of group, which have no effect on this one.
-            let is_unknown = |setting: &&String| {
-                !copy.settings.contains_key(*setting)
-                    && !["consumer.", "streams."].iter().any(|it| setting.starts_with(it))
-            };
+            let is_unknown = |setting: &&String| !copy.settings.contains_key(*setting) && is_share_setting(setting);
             for setting in group.overrides.iter().filter(is_unknown) {
                 review.reject(&Rejection::unknown(setting), &format!("share group {name}"));
             }
