@@ -72,6 +72,9 @@ pub(crate) enum Failure {
     /// The offset `last` could not be resolved, because the partition has no leader.
     #[error("the end of `{topic}` is unknown, because no leader responded within 5 s; try again, or give an offset")]
     NoLeader { topic: String },
+    /// A share group's lag is unknown, because a partition has no leader.
+    #[error("cannot tell whether `{topic}` has waiting records, because a partition has no leader")]
+    NoLag { topic: String },
     /// Output could not be written.
     #[error("failed to write the output: {0}")]
     Output(#[from] io::Error),

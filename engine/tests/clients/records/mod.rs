@@ -5,6 +5,7 @@ mod backup_readers;
 #[cfg(target_os = "linux")]
 mod failover;
 mod mirror;
+mod pipes;
 #[cfg(target_os = "linux")]
 mod power_cuts;
 mod queues;

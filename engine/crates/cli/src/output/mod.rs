@@ -1,5 +1,6 @@
 //! Output formatting: records and JSON go to stdout, messages to stderr.
 
+pub(crate) mod pipe;
 pub(crate) mod table;
 
 use std::fmt::Write as _;

@@ -55,10 +55,10 @@ pub(crate) struct ConsumeArgs {
     /// Start at this offset in each partition: a number, `first` (the default), `last`, or -N for N before the end
     #[arg(long, short, value_parser = Start::parse, allow_negative_numbers = true, group = "start")]
     offset: Option<Start>,
-    /// Start at this Kafka group's offsets, and commit the records that were printed; the group must have no members
+    /// Start at this Kafka group's offsets, and commit the records that were read from stdout; it must have no members
     #[arg(long, short, value_parser = clap::builder::NonEmptyStringValueParser::new(), group = "start")]
     group: Option<String>,
-    /// Work in this share group, and accept the records that were printed; prints no keys or headers
+    /// Work in this share group, and accept the records that were read from stdout; prints no keys or headers
     #[arg(long, value_name = "GROUP", group = "start")]
     #[arg(conflicts_with_all = ["until", "key", "grep", "partition", "remote", "_from_beginning"])]
     share: Option<String>,

@@ -11,8 +11,9 @@ use super::decoding::{Decoded, SchemaDecoder};
 use super::offsets::{Committed, Offsets};
 use super::origin::Origin;
 use super::printer::{Place, Printer};
-use super::reader::{ChunkDecoder, ENDLESS, Event, Ranges};
+use super::reader::{Chunk, ChunkDecoder, ENDLESS, Event, Ranges};
 use crate::failure::Failure;
+use crate::output::pipe::Pipe;
 use crate::output::{fsync_stdout, is_stdout_closed};
 use crate::session::Session;
 
@@ -25,7 +26,7 @@ const TURN_WAIT: Duration = Duration::from_millis(2);
 pub(super) type Selection<'o> = Vec<(&'o Origin, Ranges)>;
 
 pub(super) struct Options<'a> {
-    /// The group that commits the printed records.
+    /// The group that commits the records that the reader of stdout has taken.
     pub group: Option<&'a str>,
     pub filter: Option<Filter>,
     pub schemas: Option<SchemaDecoder>,
@@ -95,7 +96,7 @@ impl<'a> Consumer<'a> {
         let mut waiting = selection.into_iter().filter(|(_, ranges)| !ranges.values().all(std::ops::Range::is_empty));
         let mut readers = VecDeque::new();
 
-        let mut stdout = io::stdout().lock();
+        let pipe = if self.options.group.is_some() { Pipe::of_stdout()? } else { None };
         let mut out = Vec::new();
         let idle_timeout = self.options.idle_timeout.unwrap_or(Duration::MAX);
         let mut idle_since = Instant::now();
@@ -134,43 +135,73 @@ impl<'a> Consumer<'a> {
                 continue;
             }
 
-            let mut printed = Offsets::new();
-            let formatted = chunks.iter().try_for_each(|chunk| {
-                let mut next = chunk.offsets.end;
-                self.decoder.for_each(chunk, |offset, record, _| {
-                    if self.left == 0 {
-                        next = next.min(offset);
-                        return Ok(());
-                    }
-                    let place = Place { topic, partition: chunk.partition, offset };
-                    let Some(decoded) = self.options.select(place, record, &mut self.skipped) else { return Ok(()) };
-                    self.left -= 1;
-                    self.printer.print(&mut out, place, record, &decoded)?;
-                    if out.len() >= OUTPUT_BYTES {
-                        stdout.write_all(&out)?;
-                        out.clear();
-                    }
-                    Ok(())
-                })?;
-                printed.insert(chunk.partition, Committed { offset: next, ..Committed::default() });
-                Ok::<(), Failure>(())
-            });
-
-            if matches!(formatted, Err(Failure::Output(_))) {
-                return formatted;
-            }
-            // The records before an undecodable batch are still printed.
-            stdout.write_all(&out)?;
-            stdout.flush()?;
-            out.clear();
+            let mut taken = Offsets::new();
+            let printed = self.print_chunks(topic, &chunks, pipe.as_ref(), &mut out, &mut taken);
             if let Some(group) = self.options.group {
                 fsync_stdout()?;
-                origin.commit(group, &printed)?;
+                origin.commit(group, &taken)?;
             }
-            formatted?;
+            match printed {
+                Err(Failure::Output(error)) if error.kind() == io::ErrorKind::Interrupted => break,
+                printed => printed?,
+            }
             idle_since = Instant::now();
         }
         Ok(())
+    }
+
+    /// Prints the records of one response through the buffer `out`. Sets in `taken` how far the reader is known to have
+    /// come, also if this fails.
+    fn print_chunks(
+        &mut self,
+        topic: &str,
+        chunks: &[Chunk],
+        pipe: Option<&Pipe>,
+        out: &mut Vec<u8>,
+        taken: &mut Offsets,
+    ) -> Result<(), Failure> {
+        let session = self.session;
+        let hand_over = |out: &mut Vec<u8>| {
+            io::stdout().write_all(out)?;
+            io::stdout().flush()?;
+            out.clear();
+            pipe.map_or(Ok(()), |pipe| pipe.wait_until_taken(&session.interrupted, || {}))
+        };
+        let position = |offset| Committed { offset, ..Committed::default() };
+        let records_max = self.options.records_max.unwrap_or(u64::MAX);
+
+        let mut printed = Offsets::new();
+        let formatted = chunks.iter().try_for_each(|chunk| {
+            let mut next = chunk.offsets.end;
+            self.decoder.for_each(chunk, |offset, record, _| {
+                if self.left == 0 {
+                    next = next.min(offset);
+                    return Ok(());
+                }
+                let place = Place { topic, partition: chunk.partition, offset };
+                let Some(decoded) = self.options.select(place, record, &mut self.skipped) else { return Ok(()) };
+                self.left -= 1;
+                self.printer.print(out, place, record, &decoded)?;
+                if pipe.is_some() && Pipe::goes_alone(records_max - self.left) {
+                    hand_over(out)?;
+                    taken.insert(chunk.partition, position(offset + 1));
+                } else if out.len() >= OUTPUT_BYTES {
+                    io::stdout().write_all(out)?;
+                    out.clear();
+                }
+                Ok(())
+            })?;
+            printed.insert(chunk.partition, position(next));
+            Ok::<(), Failure>(())
+        });
+        if matches!(formatted, Err(Failure::Output(_))) {
+            return formatted;
+        }
+
+        // The records before an undecodable batch are still printed.
+        hand_over(out)?;
+        taken.extend(printed);
+        formatted
     }
 
     /// Prints the newest `count` records of all topics together.
