@@ -108,7 +108,8 @@ pub async fn reassign(
 }
 
 /// Cancels the reassignments of these partitions, and returns the indexes of those that had one. Their open segments
-/// return to the original nodes if those are running. The sealed segments that have moved stay where they are.
+/// return to the original nodes if those are running. The sealed segments that have moved completely stay
+/// where they are, and the others lose their surplus copies.
 pub async fn cancel(broker: &Broker, topic: &str, indexes: &BTreeSet<u32>) -> Result<BTreeSet<u32>, BrokerError> {
     broker.log.catch_up().await?;
     let mut changes = Vec::new();

@@ -144,8 +144,8 @@ fn render(status: &Status, session: &Session, cluster: &Scraped, lags: Vec<Group
     replication::causes_and_links(&mut out, &status.broker);
     storage(&mut out, &status.broker, &broker.log);
     job_failures(&mut out, &broker.context.jobs);
-    compaction(&mut out, &broker.cleaner, broker.context.jobs.errors(JobKind::Compaction));
     scrub::add(&mut out, broker.log.scrub_counts());
+    compaction(&mut out, &broker.cleaner, broker.context.jobs.errors(JobKind::Compaction));
     tiering::add(&mut out, &status.broker.tiering);
     raft(&mut out, &status.raft);
     balance(&mut out, node_of(status.raft.id), &status.broker);

@@ -50,7 +50,7 @@ pub(super) enum Repaired {
     Done,
     /// Its last records are lost. It has a new count and a new handle.
     Shortened,
-    /// It does not need a replica on this node any more.
+    /// It can do without a replica on this node.
     Unwanted,
 }
 
