@@ -64,7 +64,7 @@ fn flip(store: &Store, segment: &Segment, position: u64, bit: u8) {
     let file = segment_file(store, segment.spec().uid);
     let mut byte = [0];
     file.read_exact_at(&mut byte, position).unwrap();
-    file.write_all_at(&[byte[0] ^ 1 << bit], position).unwrap();
+    file.write_all_at(&[byte[0] ^ (1 << bit)], position).unwrap();
 }
 
 #[test]
