@@ -5,7 +5,7 @@ use crate::acl::Permission;
 use crate::quota::Entity;
 
 impl Access {
-    /// Returns the changes that give an empty cluster this state. The ACLs that allow come last, so that nobody has more
+    /// Returns the changes that give an empty cluster this state. The ACLs that allow come last, so that no user has more
     /// rights after a part of the changes than after all.
     pub fn to_changes(&self) -> Vec<Change> {
         let mut changes = Vec::new();

@@ -1,7 +1,7 @@
 //! `ExportAccess` and `ImportAccess`, with which `walrus-cli` backs up and restores the users, ACLs and quotas.
 //!
-//! Kafka's APIs cannot do that: they never reveal a credential, and set one only from its salted password. Whoever has
-//! a credential can guess its password offline, so it goes only to a client with all rights, over a confidential link.
+//! Kafka's APIs cannot do that: they never reveal a credential, and set one only from its salted password. An attacker
+//! with a credential can guess its password offline, so only a client with all rights gets it, over TLS or loopback.
 
 use walrus_context::access::{Resource, audit};
 use walrus_security::Credential;

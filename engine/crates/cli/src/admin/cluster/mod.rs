@@ -95,7 +95,7 @@ fn describe_loss(session: &mut Session, node_id: NodeId) -> String {
             let records = count(exposed.iter().map(|row| row.records).sum(), "record");
             let names = count(exposed.len() as u64, "partition");
             if exposed.iter().any(|row| row.leader_node.is_none()) {
-                format!("they cannot be counted, because some of the {names} at risk have no leader")
+                format!("they cannot be counted, because a leader is missing among {names} at risk")
             } else {
                 format!("up to {records} in {names}")
             }
