@@ -248,7 +248,7 @@ mod tests {
         let mut state = cluster_in_racks(&[""; 2]);
         state.apply(&create_topic("t", 1));
         let id = state.named("t").id;
-        let mut holders: Vec<&[u64]> = vec![&[2]; VISITS_MAX + 1];
+        let mut holders: Vec<&[u64]> = vec![&[2][..]; VISITS_MAX + 1];
         holders[0] = &[1];
         seal_on(&mut state, "t", &holders, 10);
         let me = replica(1);

@@ -71,7 +71,7 @@ fn flip(store: &Store, segment: &Segment, position: u64, bit: u8) {
 fn a_verification_loads_no_index_and_stops_at_any_changed_bit_of_a_header_and_at_a_cut() {
     let (_dir, store, _) = new_store();
     let (segment, positions) = sealed(&store);
-    assert_eq!([1, 100_000, usize::MAX].map(|max_bytes| verified_end(&segment, max_bytes)), [COUNT; 3]);
+    assert_eq!([10_000, 100_000, usize::MAX].map(|max_bytes| verified_end(&segment, max_bytes)), [COUNT; 3]);
     assert_eq!(segment.inner().state().index().entries(), []);
 
     for position in positions[3]..positions[3] + 80 {

@@ -373,7 +373,7 @@ mod tests {
             let own = named.reopen().expect("opens");
             RealDisk.read_uncached(&own, position as u64, length, &mut buffer).map(|()| buffer)
         };
-        assert_eq!(read(5000, 95_000).expect("reads"), [&[7], &written[5000..]].concat());
+        assert_eq!(read(5000, 95_000).expect("reads"), [&[7][..], &written[5000..]].concat());
         assert_eq!(read(5000, 95_001).expect_err("is too long").kind(), io::ErrorKind::UnexpectedEof);
 
         RealDisk.evict(file, 0, 1 << 20);
