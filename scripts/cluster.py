@@ -37,9 +37,9 @@ def bootstrap(cluster: Cluster, count: int, secure: bool) -> None:
     known = cluster.nodes()
     if len(known) > count:
         raise Problem(f"the cluster in {cluster.dir} has {len(known)} nodes, so NODES={count} is too few.\n"
-                      "If one of them has left for good, stop it and remove its directory, "
+                      "If one of them has left for good, stop it and move its directory elsewhere, "
                       f"for instance {known[-1].dir}.\n"
-                      f"For a fresh cluster, without any of the records: make cluster-down && rm -r {cluster.dir}")
+                      f"For a fresh cluster, run `make cluster-down` and move {cluster.dir} aside.")
     wait_healthy(cluster, start_all(cluster, count, secure))
     show_status(cluster)
     (print_secure_steps if cluster.security.is_dir() else print_next_steps)(cluster, cluster.nodes())
@@ -55,7 +55,7 @@ One healthy cluster, with TLS and logins. What next?
   {cli} acl add --user alice --producer --topic orders
   kcat -b {address} -F {files}/kcat.properties -L
   kafka-topics.sh --bootstrap-server {address} --command-config {files}/java.properties --list
-  make cluster-down           # the data stay in {cluster.dir}; delete that directory to start again in open mode
+  make cluster-down           # the data stay in {cluster.dir}; move that directory aside to start again in open mode
 Console: {nodes[0].admin_url}/
   Log in as admin with the password in {files}/admin.password. The browser warns unless it trusts {files}/ca.pem.""")
 

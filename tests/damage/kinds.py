@@ -49,6 +49,8 @@ KINDS = [
     Kind("*.seg.orphan, *.seg.unreadable", r"segments/.*\.seg\.(orphan|unreadable)", left_out={
         "": "They are kept for the operator, and no node reads them."}),
     Kind("oauth-*.json", r"oauth-.*\.json", left_out={"": "It caches public keys, and concerns no record."}),
+    Kind("metadata/incarnations.json", r"metadata/incarnations\.json", left_out={
+        "": "If it is damaged or old, the node starts a new one."}),
     Kind("metadata/next/", "metadata/next/.*", left_out={"": "It exists only during `walrus force-new-cluster`."}),
 ]
 

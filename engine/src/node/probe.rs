@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use walrus_broker::Broker;
 use walrus_broker::partition_state::under_replicated_segments;
 use walrus_broker::status::Status;
@@ -11,12 +12,12 @@ use walrus_common::sim::uses::{self, Mechanism};
 use walrus_common::types::{HandoverCause, NodeId, PartitionId};
 use walrus_metadata::sim::replicas::ReplicaSetChange;
 use walrus_metadata::state::segment_spec::{record_bytes, segment_spec};
-use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo, State};
+use walrus_metadata::state::{Command, PartitionInfo, Phase, SegmentInfo, State};
 use walrus_partitions::Log;
 use walrus_partitions::partition::{AppendState, Partition};
 use walrus_raft::{node_of, voter_seats};
 
-/// A read-only handle to a node. It does not keep the node alive.
+/// A handle to a node. It does not keep the node alive.
 #[derive(Clone)]
 pub struct Probe(Weak<Broker>, Weak<Status>);
 
@@ -89,6 +90,21 @@ impl Probe {
     /// Returns the latest generation of `node_id` in the node's metadata.
     pub fn generation(&self, node_id: NodeId) -> Option<u64> {
         self.0.upgrade()?.log.context().metadata.view(|state| state.generation(node_id))
+    }
+
+    /// Declares a node's disk lost, as an operator would, if the cluster accepts no other one until then. Does not wait
+    /// for the outcome. Returns true if it has proposed that.
+    pub fn give_up_disk(&self, node_id: NodeId) -> bool {
+        let Some(broker) = self.0.upgrade() else { return false };
+        let metadata = &broker.context.metadata;
+        let awaited = metadata.view(|state| {
+            state.only_copies(node_id).next()?;
+            state.generation(node_id)
+        });
+        let Some(generation) = awaited else { return false };
+        // The first poll hands the command to the Raft task.
+        let _ = metadata.propose(Command::LeaveNode { node_id, generation, lost: true }).now_or_never();
+        true
     }
 
     /// Returns the length of the longest lease that a node may hold, according to this node's metadata.

@@ -129,6 +129,11 @@ impl Host {
         self.crashes.get() > 0 || self.up.get()
     }
 
+    /// Returns true if the node runs on a disk that no cluster has accepted yet.
+    pub fn is_joining(&self) -> bool {
+        self.up.get() && !self.dir().join("metadata/cluster.json").exists()
+    }
+
     fn dir(&self) -> PathBuf {
         self.root.join(format!("n{}.{}", self.id, self.crashes.get()))
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use walrus_common::platform::exec;
 use walrus_common::types::SegmentUid;
 use walrus_context::jobs::{JobKind, JobResult, Outcome, Subject};
-use walrus_metadata::state::{Replica, State};
+use walrus_metadata::state::{Replica, SegmentInfo, State};
 use walrus_partitions::Log;
 use walrus_raft::CaughtUp;
 use walrus_store::StoreError;
@@ -57,9 +57,34 @@ pub fn remove_leftovers(log: &Arc<Log>, caught_up: CaughtUp) -> Result<(), Store
     let me = log.local_replica();
     let mut leftovers = log.store().list()?;
     log.context().metadata.view(|state| leftovers.retain(|uid| is_leftover(state, *uid, me)));
+    if log.context().metadata.has_rejoined_with_records() {
+        preserve_lost(log, &leftovers)?;
+    }
     remove_files(log, &leftovers, caught_up);
     log.store().forget_fences_of(|uid| log.context().metadata.view(|state| is_leftover(state, uid, me)))?;
     log.mark_cleaned();
+    Ok(())
+}
+
+/// Keeps the files that may have records which the cluster has given up while this directory was away.
+fn preserve_lost(log: &Log, leftovers: &[SegmentUid]) -> Result<(), StoreError> {
+    let may_have_lost = |state: &State, uid: SegmentUid| {
+        let Some(partition) = state.partition_by_id(uid.partition_id) else { return false };
+        // The segment may have left the chain, so its neighbours bound its offsets.
+        let chain = &partition.segments;
+        let earlier = chain.partition_point(|segment| segment.number < uid.position());
+        let start = earlier.checked_sub(1).and_then(|index| chain[index].sealed_end()).unwrap_or_default();
+        let next = chain.partition_point(|segment| segment.number <= uid.position());
+        let end = chain[next.min(chain.len() - 1)].base_offset;
+        partition.lost.iter().any(|gap| gap.from < end && start < gap.next)
+    };
+    for uid in leftovers.iter().filter(|uid| log.context().metadata.view(|state| may_have_lost(state, **uid))) {
+        let path = log.store().keep_aside(*uid)?;
+        tracing::warn!(
+            partition = %log.partitions().name_of(*uid), path = %path.display(),
+            "kept a file that may hold records which are reported lost; `walrus dump` can read it"
+        );
+    }
     Ok(())
 }
 
@@ -92,5 +117,8 @@ fn is_leftover(state: &State, uid: SegmentUid, me: &Replica) -> bool {
         return false;
     }
     let output = partition.compaction.output().filter(|output| output.uid(partition.id) == uid);
-    partition.segments.by_file(uid).or(output).is_none_or(|segment| !segment.replicas.contains(me))
+    // If the replica set names another disk of this node, this one has just taken its place. The segment then lacks a
+    // replica, and repair builds on the file.
+    let is_listed = |segment: &SegmentInfo| segment.nodes().any(|node_id| node_id == me.node_id);
+    !partition.segments.by_file(uid).or(output).is_some_and(is_listed)
 }

@@ -7,7 +7,8 @@
 //! ```
 //! **Invariant:** no hello stops this node. In open mode anyone can send one, so a hello that would be fatal only makes
 //! the node open a connection of its own to check. Only the answer of an authenticated node, or from an address that
-//! the operator has configured or the metadata lists, can stop it.
+//! the operator has configured or the metadata lists, can stop it. The exception is a confirmed [`Claim`] in open mode,
+//! where any client of this port can join the cluster anyway.
 
 use std::io;
 use std::net::SocketAddr;
@@ -46,6 +47,8 @@ const DATA_MIN: usize = 128;
 pub struct Claim {
     /// The address of a member of that cluster.
     pub member: String,
+    /// The node that has called.
+    pub caller: NodeId,
     /// True if the member has a node certificate, or its address is configured. Otherwise it may be a stranger.
     pub is_trusted: bool,
 }
@@ -228,6 +231,9 @@ impl Acceptor {
         }
 
         self.peers.learn(hello.from, &hello.address);
+        if hello.to == reply.node_id {
+            self.peers.record_call();
+        }
         let stream = stream.detach()?;
         if let Some((permit, share)) = permit.zip(share) {
             permit.send((hello, stream, share));
@@ -296,12 +302,12 @@ impl Acceptor {
             return self.log_rejection(from, reason);
         }
 
-        let mut claim = Claim { member: hello.address.clone(), is_trusted: is_node };
+        let mut claim = Claim { member: hello.address.clone(), caller: hello.from, is_trusted: is_node };
         // An empty node has nothing to stop, and little time before it founds a cluster.
         if has_cluster && !claim.is_trusted {
             for address in &self.configured {
                 if self.peers.confirms(address, hello).await {
-                    claim = Claim { member: address.clone(), is_trusted: true };
+                    claim = Claim { member: address.clone(), caller: hello.from, is_trusted: true };
                     break;
                 }
             }
@@ -310,9 +316,9 @@ impl Acceptor {
         if has_cluster && self.problems.is_new(&from.ip().to_string(), "claim") {
             tracing::error!(
                 member = %claim.member, %from,
-                "another cluster lists this node, so there may be two clusters. If that cluster is yours and this node \
-                 has lost its disk, stop this node, move its data directory away and start it with --join. Otherwise \
-                 block the sender from the peer port"
+                "another cluster lists this node, so there may be two clusters. If that cluster is yours, stop this \
+                 node and mount its volume; if the disk is lost, move the data directory aside and start with --join. \
+                 Otherwise block the sender from the peer port"
             );
         }
 

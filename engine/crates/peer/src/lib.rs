@@ -52,8 +52,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the TLS handshake and the reply to a hello. The handshake may have to wait for its turn.
 const HANDSHAKE_TIMEOUT_TLS: Duration = Duration::from_secs(5);
 /// The message that a node logs when its node id has been taken over by another data directory.
-pub const REPLACED: &str = "another data directory has replaced this one in the cluster; \
-    empty this directory and start again with --join, or choose another --node-id";
+pub const REPLACED: &str = "another data directory has replaced this one in the cluster. If that one ran at the same \
+    address, this node rejoins by itself. Otherwise stop it, move this directory's `metadata` aside and start again \
+    with --join; or choose another --node-id and --data-dir";
 /// Maximum number of addresses learned from handshakes.
 const LEARNED_MAX: usize = 1024;
 /// Follows the cause of a TLS failure between nodes.
@@ -138,6 +139,15 @@ pub struct NodeRecord {
 
 type NodeLookup = dyn Fn(NodeId) -> NodeRecord + Send + Sync;
 
+/// A member's report that another data directory has taken this node's id.
+struct Replacement {
+    /// The address of that member.
+    member: String,
+    /// The cluster has called this process under that id since then. The other directory was therefore used at this
+    /// address, and no process runs on it.
+    is_called: bool,
+}
+
 /// Opens connections to other nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct Peers {
@@ -148,6 +158,8 @@ pub struct Peers {
     /// True once a peer has reported that this data directory was replaced. Keeps the error from being logged
     /// repeatedly.
     replaced: Arc<AtomicBool>,
+    /// The same report, from an address that is configured or registered.
+    replacement: watch::Sender<Option<Replacement>>,
     backoff: Arc<Backoff>,
     /// The address of a node that has reported this node's cluster as one of its former clusters.
     superseded_by: watch::Sender<Option<String>>,
@@ -169,6 +181,7 @@ impl Peers {
             lookup,
             learned: Arc::default(),
             replaced: Arc::default(),
+            replacement: watch::Sender::new(None),
             backoff: Arc::new(backoff),
             problems: Arc::default(),
             suspects: Arc::default(),
@@ -193,6 +206,21 @@ impl Peers {
         let mut reports = self.superseded_by.subscribe();
         // The wait cannot fail, because `self` holds a sender.
         reports.wait_for(Option::is_some).await.ok().and_then(|address| address.clone()).unwrap_or_default()
+    }
+
+    /// Waits until the cluster turns out to expect another data directory at this node's address, and returns the
+    /// address of a member. A node that has been replaced by one elsewhere waits forever: if it rejoined, the two would
+    /// take the id from each other at every restart.
+    pub async fn displaced(&self) -> String {
+        let mut reports = self.replacement.subscribe();
+        // The wait cannot fail, because `self` holds a sender.
+        let report = reports.wait_for(|report| report.as_ref().is_some_and(|it| it.is_called)).await;
+        report.ok().and_then(|report| Some(report.as_ref()?.member.clone())).unwrap_or_default()
+    }
+
+    /// Records that a member has called this process by its node id.
+    fn record_call(&self) {
+        self.replacement.send_if_modified(|report| report.as_mut().map(|it| it.is_called = true).is_some());
     }
 
     /// Returns the factor for every timeout that waits for another node.
@@ -297,7 +325,8 @@ impl Peers {
         self.check_verdict(address, node_id, &answer).map(|()| (stream, answer))
     }
 
-    /// Stops this node if `answer` shows that its release does not suit the cluster, or that its cluster was replaced.
+    /// Stops this node if `answer` shows that its release does not suit the cluster, or that its cluster or its data
+    /// directory was replaced.
     fn stop_if_obsolete(&self, address: &str, answer: &HelloReply) {
         match answer.verdict {
             Verdict::Incompatible => {
@@ -307,6 +336,9 @@ impl Peers {
             Verdict::Replaced if answer.membership.cluster_id != self.local.membership().cluster_id => {
                 self.superseded_by.send_replace(Some(address.to_owned()));
             }
+            Verdict::Replaced => self.replacement.send_modify(|report| {
+                report.get_or_insert_with(|| Replacement { member: address.to_owned(), is_called: false });
+            }),
             _ => {}
         }
     }

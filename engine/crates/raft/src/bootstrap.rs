@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! directory          flag     action
-//! has an identity    any      resume as the same member
+//! has an identity    any      resume as the same member; if that was replaced, rejoin with the records
 //! empty              --join   join under the next generation of the node id
 //! empty              --seeds  join, or found a cluster if all seeds are empty: see `seeds`
 //! empty              none     found a cluster, unless an existing one contacts this node first:
@@ -38,26 +38,27 @@ use walrus_security::tls::Tls;
 use walrus_store::Health;
 
 use crate::config::{Timeouts, raft_config};
+use crate::conflicts::{Arrival, Conflicts};
 use crate::controller::proposals::{self, Proposal, Proposals};
 use crate::controller::{failure_detector, membership, voters};
 use crate::delays::DelayTable;
 use crate::delays::disk_test::DiskTest;
 use crate::exclusion::{self, Links, probes};
-use crate::identity::{Identity, MISMATCH, Origin};
+use crate::files::Files;
+use crate::identity::{Identity, Origin};
+use crate::incarnations::Incarnations;
 use crate::lease::granter::{self, Granter};
 use crate::lease::holder::{self, Holder};
 use crate::lease::liveness::Liveness;
 use crate::lease::self_check;
 use crate::raft::clock::RaftClock;
 use crate::raft::election::Election;
-use crate::raft::log::{RaftLog, file};
 use crate::raft::network::{Network, RaftConnections};
 use crate::raft::read_index::{self, ReadIndex};
 use crate::raft::snapshot_transfer::IncomingSnapshot;
-use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Raft, raft_id};
 use crate::raft::{RaftNode, fast_election, overload, snapshots};
-use crate::{MetadataError, identity, offline, security, seeds};
+use crate::{MetadataError, security, seeds};
 
 /// How long a node with an empty directory and no `--join` waits to be contacted by a former cluster. Members retry an
 /// unreachable node about every 100 ms.
@@ -128,67 +129,11 @@ impl Setup {
 pub(crate) struct Started {
     pub(crate) raft_node: Arc<RaftNode>,
     pub(crate) listener: PeerListener,
-    pub(crate) foreign: watch::Receiver<Option<Claim>>,
-    /// This node founded its cluster from an empty directory, which may have been a mistake.
-    pub(crate) is_founder: bool,
+    pub(crate) conflicts: Conflicts,
 }
 
 /// The result of start-up, with the Raft thread's runtime.
 pub(crate) type StartResult = Result<(Started, Handle), MetadataError>;
-
-/// The metadata files. They are opened before any task starts, so that corruption is reported immediately.
-struct Files {
-    identity_path: PathBuf,
-    identity: Option<Identity>,
-    log: RaftLog,
-    machine: StateMachine,
-}
-
-impl Files {
-    fn open(setup: &Setup) -> Result<Self, MetadataError> {
-        let dir = &setup.dir;
-        std::fs::create_dir_all(dir).map_err(|error| MetadataError::io("create", dir, error))?;
-        offline::check_replacement(dir, setup.member.as_ref())?;
-        offline::complete_replacement(dir)?;
-        let identity_path = identity::path_in(dir);
-        let log_path = dir.join("log");
-        let snapshot_path = dir.join("snapshot");
-
-        let identity = Identity::read(&identity_path)?;
-        if let Some(identity) = &identity {
-            if identity.node_id != setup.node_id {
-                return Err(MetadataError::OtherNode { path: dir.clone(), node_id: identity.node_id });
-            }
-            identity.check(&identity_path, setup.member.as_ref())?;
-            match file::read_stamp(&log_path)? {
-                None => return Err(MetadataError::forgotten(&log_path, "is missing or empty")),
-                found if !setup.stamp.accepts(found) => return Err(MetadataError::forgotten(&log_path, MISMATCH)),
-                _ => {}
-            }
-        }
-
-        // Open the snapshot first. Its feature level shows whether this release can decode the log, which gives a
-        // clearer error than a failure to decode it.
-        let machine = StateMachine::open(&snapshot_path, setup.levels)?;
-        let log = RaftLog::open(&log_path)?;
-        file::write_stamp(&log_path, setup.stamp.now)?;
-
-        match &identity {
-            None if !log.is_pristine() => return Err(MetadataError::forgotten(&identity_path, "is missing")),
-            Some(is) if is.origin == Origin::Founder && log.is_pristine() => {
-                return Err(MetadataError::forgotten(&log_path, "has no entries"));
-            }
-            Some(is) if !machine.belongs_to(&is.member().cluster_id) => {
-                return Err(MetadataError::forgotten(&snapshot_path, "belongs to another cluster"));
-            }
-            _ => {}
-        }
-        if machine.view().snapshot_index() < log.purged_index() {
-            return Err(MetadataError::forgotten(&snapshot_path, "is missing or older than the Raft log"));
-        }
-        Ok(Files { identity_path, identity, log, machine })
-    }
-}
 
 /// Starts everything on the current runtime, which must be the Raft thread's. The peer port's task goes to
 /// `accepting`.
@@ -267,7 +212,17 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     // Sets the cluster id for future snapshots. `Files::open` has already checked an existing snapshot.
     let _ = files.machine.belongs_to(&identity.member().cluster_id);
 
-    let is_founder = matches!(identity.origin, Origin::Founding | Origin::Founder);
+    let arrival = match identity.origin {
+        Origin::Founding => Arrival::Founded,
+        Origin::Founder => Arrival::ResumedAsFounder,
+        Origin::Joined if files.identity.is_none() && setup.member.is_some() => Arrival::RejoinedWithRecords,
+        Origin::Joined | Origin::Survivor => Arrival::Other,
+    };
+    // A random port may have been that of another cluster's node a moment ago.
+    let believes_strangers = setup.tls.is_none() && setup.address_is_known;
+    let conflicts = Conflicts::new(arrival, foreign, believes_strangers);
+    let incarnations = Incarnations::begin(&setup.dir, identity.member(), setup.stamp, incarnation_id)?;
+
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
     // Check the mode here. Raft has applied the committed entries of its log, so the state shows whether secure mode is
     // final, and no request has been served yet.
@@ -277,7 +232,8 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     }
 
     spawn_tasks(&raft_node, queue, incoming, configured, DiskTest::new(setup.dir.join("disk-test")));
-    Ok(Started { raft_node, listener, foreign, is_founder })
+    tokio::spawn(membership::register(Arc::clone(&raft_node), incarnations, conflicts.clone()));
+    Ok(Started { raft_node, listener, conflicts })
 }
 
 /// Returns true if the Raft group consists of this node only. The applied state cannot tell, because it may be older
@@ -301,6 +257,9 @@ async fn find_cluster(
 ) -> Result<Identity, MetadataError> {
     let applicant = membership::Applicant { node_id: setup.node_id, info, has_tiering: setup.has_tiering };
     let mut join = setup.join.clone();
+    if let Some(member) = &files.rejoin_at {
+        join.extend(setup.seeds.iter().chain([member]).cloned());
+    }
     if join.is_empty()
         && !setup.seeds.is_empty()
         && let Some(joined) = seeds::join(peers, &setup.seeds, applicant, setup.member.as_ref(), &foreign).await
@@ -421,7 +380,6 @@ fn spawn_tasks(
     tokio::spawn(holder::run(Arc::clone(raft_node)));
     tokio::spawn(self_check::watch_stalls(Arc::clone(raft_node), disk_test));
     tokio::spawn(membership::raise_level(Arc::clone(raft_node)));
-    tokio::spawn(membership::register(Arc::clone(raft_node)));
     tokio::spawn(security::report(Arc::clone(raft_node)));
     tokio::spawn(voters::reconcile(Arc::clone(raft_node)));
     tokio::spawn(probes::run(Arc::clone(raft_node)));

@@ -91,8 +91,9 @@ pub enum MetadataError {
     /// probably lost. The directory never serves again.
     #[error(
         "the node at {member} lists this node as a member of its cluster, but {path} belongs to a new cluster that \
-         this node founded. Its disk was probably lost. Move the data directory away and start with --join {member}. \
-         If the other node is wrong, remove `claimed_by` from the file"
+         this node founded. If its volume is not mounted, mount it. If its disk is lost, move the data directory aside \
+         and start with --join {member}; `walrus dump` can still read its records. If the other node is wrong, remove \
+         `claimed_by` from the file"
     )]
     Claimed {
         /// The identity file.
@@ -112,6 +113,17 @@ pub enum MetadataError {
         /// Peer address of a member of the new cluster.
         member: String,
     },
+    /// The cluster has accepted another directory for this node, probably while this one was not mounted. The next
+    /// start rejoins with the records.
+    #[error("the node at {member} knows this node with another data directory; the next start rejoins with this one")]
+    Replaced { member: String },
+    /// The cluster has seen a start of this node that the data directory does not know of.
+    #[error(
+        "{path} is an earlier snapshot of this node's data directory, so it may lack acknowledged records and would \
+         reuse their offsets. Put the current one back. If that is lost, move this one aside and start with --seeds \
+         or --join; `walrus dump` can still read its records"
+    )]
+    Outdated { path: PathBuf },
     /// The other nodes cannot reach this node at its advertised address. Nothing was changed.
     #[error(
         "this node is not reachable at {0}; check --raft-host (where it listens) and --raft-advertise-host (where \

@@ -60,6 +60,9 @@ pub(crate) struct Identity {
     /// Address of a member of a cluster that has replaced this one. If set, the directory never serves again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) superseded_by: Option<String>,
+    /// Address of a member that knows a later generation of this node. If set, the next start rejoins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replaced_by: Option<String>,
     /// The ids of the clusters that lost their majority and were replaced by this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former_cluster_ids: Vec<String>,
@@ -76,6 +79,7 @@ impl Identity {
             origin,
             claimed_by: None,
             superseded_by: None,
+            replaced_by: None,
             former_cluster_ids: Vec::new(),
         }
     }

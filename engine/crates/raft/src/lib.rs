@@ -29,11 +29,14 @@ use tokio::sync::{oneshot, watch};
 mod access;
 mod bootstrap;
 mod config;
+mod conflicts;
 mod controller;
 mod delays;
 mod error;
 mod exclusion;
+mod files;
 mod identity;
+mod incarnations;
 pub mod lease;
 mod offline;
 mod quorum;
@@ -52,15 +55,15 @@ use walrus_common::types::{Member, NodeId};
 use walrus_metadata::balance::Leases;
 use walrus_metadata::events::Events;
 use walrus_metadata::state::{Command, Outcome, State};
-use walrus_peer::{Claim, PeerListener, Peers};
+use walrus_peer::{PeerListener, Peers};
 
 pub use self::bootstrap::Setup;
 use self::bootstrap::Started;
 pub use self::config::Timeouts;
+use self::conflicts::Conflicts;
 use self::controller::voters;
 pub use self::controller::voters::voter_seats;
 pub use self::error::MetadataError;
-use self::identity::Identity;
 use self::lease::Lease;
 use self::lease::holder::Holder;
 pub use self::offline::{PlanError, RecoveryPlan, StoppedMetadata};
@@ -81,8 +84,7 @@ pub struct Metadata {
     dir: PathBuf,
     /// The Raft thread's runtime.
     runtime: Handle,
-    foreign: watch::Receiver<Option<Claim>>,
-    is_founder: bool,
+    conflicts: Conflicts,
     thread: Arc<Mutex<Thread>>,
 }
 
@@ -102,9 +104,9 @@ impl Metadata {
         let handle =
             spawn(setup, started, stopped).map_err(|error| MetadataError::io("start the thread for", &dir, error))?;
         let result = start.await.unwrap_or(Err(MetadataError::Stopped))?;
-        let (Started { raft_node, listener, foreign, is_founder }, runtime) = result;
+        let (Started { raft_node, listener, conflicts }, runtime) = result;
         let thread = Arc::new(Mutex::new(Thread { stop: Some(stop), handle }));
-        Ok((Metadata { raft_node, dir, runtime, foreign, is_founder, thread }, listener))
+        Ok((Metadata { raft_node, dir, runtime, conflicts, thread }, listener))
     }
 
     /// Reads the state. Keep the closure short, because it blocks the state machine, and do not nest calls.
@@ -254,46 +256,6 @@ impl Metadata {
     #[cfg(feature = "testing")]
     pub fn propose_blocking(&self, command: Command) -> Result<Outcome, MetadataError> {
         self.start_proposal(command).blocking_recv().unwrap_or(Err(MetadataError::Stopped))
-    }
-
-    /// Completes when this node learns that it serves the wrong cluster, and returns the error to exit with.
-    ///
-    /// Either it lost its disk and founded a cluster by mistake, or its cluster was replaced by one that was formed
-    /// from a survivor. Its lease is revoked, so it acknowledges nothing more, and the directory is marked so that
-    /// later starts fail too.
-    pub async fn claimed(&self) -> MetadataError {
-        let path = identity::path_in(&self.dir);
-        let (claimed_by, superseded_by) = tokio::select! {
-            member = self.claiming_member(), if self.is_founder => (Some(member), None),
-            member = self.raft_node.peers.superseded() => (None, Some(member)),
-        };
-        self.raft_node.holder.lease().revoke();
-        let mark = |it: &mut Identity| (it.claimed_by, it.superseded_by) = (claimed_by.clone(), superseded_by.clone());
-        if let Err(error) = identity::update(&path, mark) {
-            tracing::warn!(%error, "failed to record the other cluster's claim; the next start will not detect it");
-        }
-        match superseded_by {
-            Some(member) => MetadataError::Superseded { path, member },
-            None => MetadataError::Claimed { path, member: claimed_by.unwrap_or_default() },
-        }
-    }
-
-    /// Waits until another cluster addresses this node as its member while it runs as a cluster of one, and a
-    /// trusted member has confirmed that cluster. Returns that member's address.
-    async fn claiming_member(&self) -> String {
-        let mut foreign = self.foreign.clone();
-        loop {
-            let claim = foreign.borrow_and_update().clone();
-            if let Some(Claim { member, is_trusted: true }) = claim
-                && self.raft_node.is_alone()
-            {
-                return member;
-            }
-            if foreign.changed().await.is_err() {
-                // The acceptor is gone, so the node is stopping.
-                return std::future::pending().await;
-            }
-        }
     }
 
     /// Completes when this node learns that it does not support the cluster's feature level, and returns the error to

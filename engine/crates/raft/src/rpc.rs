@@ -85,7 +85,8 @@ pub(crate) enum Reply {
     },
     Delays(Delays),
     Addresses(Vec<String>),
-    /// The request was malformed, misaddressed or timed out.
+    /// The request was malformed, misaddressed or timed out, or a `Join` is refused for a reason that only an operator
+    /// can end.
     Bad(String),
 }
 

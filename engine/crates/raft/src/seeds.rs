@@ -24,7 +24,7 @@ use walrus_common::types::{Member, NodeId};
 use walrus_peer::handshake::fingerprint;
 use walrus_peer::{Claim, Peers};
 
-use crate::controller::membership::{Applicant, ask_to_join};
+use crate::controller::membership::{Applicant, ask_to_join, needs_operator};
 use crate::rpc::Joined;
 
 /// Delay between two rounds of questions.
@@ -78,13 +78,18 @@ pub(crate) async fn join(
         for address in candidates {
             match ask_to_join(peers, &address, applicant, last).await {
                 Ok(joined) => return Some(joined),
+                Err(_) if needs_operator(&reason) => {}
                 Err(problem) => reason = format!("{address}: {problem}"),
             }
         }
 
         let status = format!("{reason} {seeds}");
         if status != logged {
-            tracing::info!(reason, seeds, "not joined yet");
+            if needs_operator(&reason) {
+                tracing::error!(reason, "failed to join");
+            } else {
+                tracing::info!(reason, seeds, "not joined yet");
+            }
             logged = status;
         }
         tokio::time::sleep(RETRY).await;

@@ -40,6 +40,6 @@ async fn a_claim_is_trusted_only_if_a_configured_address_confirms_its_cluster() 
         let reported = tokio::time::timeout(walrus_testkit::WAIT_TIMEOUT, claims.changed()).await;
         reported.expect("in time").expect("the acceptor runs");
         let member = if is_trusted { seed.clone() } else { own_address };
-        assert_eq!(*claims.borrow_and_update(), Some(Claim { member, is_trusted }));
+        assert_eq!(*claims.borrow_and_update(), Some(Claim { member, caller: NodeId(3), is_trusted }));
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
+use walrus_testkit::secure::SecurityFiles;
 use walrus_testkit::timing::FAILOVER;
 
 use crate::support::load::Load;
@@ -82,13 +83,6 @@ fn stop_a_second_cluster(is_secure: bool) {
     cluster.node_mut(1).wait_until_serving();
     cluster.start_node(2);
     cluster.start_node(3);
-    if !is_secure {
-        // The others could be strangers until `--join` names them.
-        eventually("node 1 logs the conflict", || cluster.node(1).log().contains("another cluster lists this node"));
-        cluster.node_mut(1).wait_until_serving();
-        cluster.node_mut(1).kill();
-        cluster.start_node(1);
-    }
     assert!(
         !cluster.node_mut(1).wait_for_exit().success(),
         "node 1 must exit with an error when its old cluster contacts it"
@@ -104,6 +98,36 @@ fn stop_a_second_cluster(is_secure: bool) {
     cluster.ids().into_iter().for_each(|id| cluster.start_node(id));
     cluster.wait_healthy();
     assert_eq!(first_record(&cluster, 1), b"x");
+}
+
+#[test]
+fn a_second_cluster_stops_even_if_another_wiped_node_has_joined_it() {
+    let mut cluster = Cluster::start_open(3, &[FAILOVER]);
+    cluster.ids().into_iter().for_each(|id| cluster.node_mut(id).kill());
+    (1..=2).for_each(|id| cluster.node_mut(id).wipe());
+    cluster.node_mut(1).start(&[]);
+    cluster.start_joining(2, &[1]);
+    cluster.node(2).wait_ready();
+    cluster.start_node(3);
+    assert!(!cluster.node_mut(1).wait_for_exit().success());
+    assert!(cluster.node(1).log().contains("If its volume is not mounted, mount it"));
+}
+
+#[test]
+fn a_cluster_without_certificates_cannot_stop_a_node_that_has_one() {
+    let mut cluster = Cluster::start_open(2, &[FAILOVER]);
+    cluster.node_mut(1).kill();
+    cluster.node_mut(2).kill();
+    cluster.node_mut(1).wipe();
+    let files = SecurityFiles::generate();
+    cluster.node_mut(1).set_security(Some(&files));
+    cluster.node_mut(1).flags.push("--migrate-security".into());
+    cluster.node_mut(1).start(&[]);
+    cluster.node(1).wait_ready();
+    cluster.start_node(2);
+    eventually("node 1 logs the claim", || cluster.node(1).log().contains("another cluster lists this node"));
+    cluster.register_at(1, "t", &["replicas=1"]);
+    cluster.node_mut(1).stop();
 }
 
 /// Waits until node `asked` returns the first record of topic `t`.

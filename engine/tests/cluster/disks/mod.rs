@@ -8,3 +8,4 @@ mod power_loss;
 mod pressure;
 mod replace_nodes;
 mod stalled_disk;
+mod volumes;

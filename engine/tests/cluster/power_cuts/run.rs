@@ -151,6 +151,8 @@ fn wait_for(cluster: &mut Cluster, moment: Moment, busy: &Load) {
             cluster.node_mut(node).wipe();
             busy.wait_acked(PROGRESS_RECORDS);
             cluster.start_node(node);
+            // After a power cut, the cluster would wait for the old disk.
+            cluster.node_mut(node).wait_until_serving();
             std::thread::sleep(Duration::from_millis(after_ms));
         }
     }

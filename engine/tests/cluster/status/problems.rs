@@ -142,7 +142,7 @@ fn a_loss_is_a_problem_until_it_is_accepted_or_its_gap_is_deleted() {
     let mut own = (1..9).map(|index| format!("t/{index}")).filter(|name| cluster.leader(1, name) == victim);
     let [accepted, trimmed] = [(); 2].map(|()| own.next().expect("each node leads three partitions"));
     [&accepted, &trimmed].into_iter().for_each(|topic| put(&cluster, 1, topic, "lost"));
-    cluster.replace_disk(victim);
+    cluster.give_up_disk(victim);
     let lost = || wait_for_verdict(cluster.node(1), 4, &["records_lost"])[0]["count"].as_u64();
     eventually("both losses are reported", || {
         [&accepted, &trimmed].map(|it| cluster.reported_loss(it).is_some()) == [true; 2]

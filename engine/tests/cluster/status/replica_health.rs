@@ -121,7 +121,7 @@ fn readiness_does_not_wait_for_segments_that_no_node_can_supply() {
     cluster.register("t", &["replicas=1", "segment_entries=10"]);
     let holder = cluster.leader(1, "t");
     (0..4).for_each(|_| append(&cluster, "t", 10));
-    cluster.replace_disk(holder);
+    cluster.give_up_disk(holder);
     cluster.node(holder).wait_ready();
     assert!(cluster.reported_loss("t").is_some(), "the loss is recorded before the node is ready");
 }

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use turmoil::Sim;
+use walrus_common::sim::trace;
+use walrus_engine::node::probe::Probe;
 
 use super::Faults;
 use crate::cluster::Loss;
@@ -19,6 +21,19 @@ impl Faults {
     /// Starts to decommission a node, unless one is leaving already.
     pub fn decommission(&mut self, sim: &mut Sim<'_>, now: Duration) {
         self.leave(sim, now);
+    }
+
+    /// Declares the fragile machine's former disk lost, if the cluster waits for it. That is justified only after other
+    /// machines have lost power. In any other run, a disk must be replaced without an operator.
+    pub fn give_up_awaited_disk(&self) {
+        let Some(host) = self.hosts.iter().find(|host| self.is_fragile(host) && host.is_joining()) else { return };
+        if !self.hosts.iter().any(|other| other.id != host.id && other.has_lost_power()) {
+            return;
+        }
+        let mut leaders = self.hosts.iter().filter_map(|other| other.probe()).filter(Probe::leads_raft);
+        if leaders.any(|leader| leader.give_up_disk(host.id)) {
+            trace::note(host.name(), "its former disk is declared lost");
+        }
     }
 
     /// Restarts the fragile machine with an empty disk. Call this after [`Faults::heal`].

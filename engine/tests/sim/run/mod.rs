@@ -51,6 +51,8 @@ const REAL_SECONDS_MAX: u32 = 400;
 const STABILIZATION_TIME: Duration = Duration::from_secs(8);
 /// When the idle topic, if any, stops receiving writes, counted from the start of the faults.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// How often the operator looks for a node whose new disk the cluster refuses.
+const OPERATOR_INTERVAL: Duration = Duration::from_secs(2);
 /// When a node starts to leave in the runs that decommission one, counted likewise.
 const LEAVE_AFTER: Duration = Duration::from_secs(5);
 /// Timeout, after the faults have ended, for each kind of background work.
@@ -381,6 +383,9 @@ impl Run {
         let cause = |error| panics::first().unwrap_or_else(|| format!("a node exited with an error: {error}"));
         self.sim.step().map_err(|error| vec![cause(error)])?;
         self.faults.restart_failed(&mut self.sim);
+        if self.sim.elapsed().as_millis() % OPERATOR_INTERVAL.as_millis() < TICK.as_millis() {
+            self.faults.give_up_awaited_disk();
+        }
         sim::set_elapsed(self.sim.elapsed());
         self.shared.nodes.set(self.hosts.iter().filter(|host| host.has_started()).count() as u64);
         self.shared.leaving.set(self.faults.leaving());

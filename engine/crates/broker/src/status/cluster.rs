@@ -1,4 +1,4 @@
-//! Collects the [`ClusterReport`], without visiting the healthy partitions.
+//! Collects the [`ClusterReport`], without visiting the healthy partitions unless a node is down.
 
 use std::time::Duration;
 
@@ -106,13 +106,16 @@ impl Status {
         context.metadata.view(|state| {
             let nodes = state.nodes.iter().map(|(&node_id, node)| {
                 let unreported = || if states.has_report(node_id) { otherwise.clone() } else { Contact::Down };
+                let contact = reports.remove(&node_id).map_or_else(unreported, Contact::Reported);
+                let is_awaited = !stale && contact == Contact::Down && !state.declared_dead.contains(&node_id);
                 Member {
                     node_id,
                     min_level: node.levels.min,
                     max_level: node.levels.max,
                     leaving: state.leaving.contains(&node_id),
                     excluded: !stale && excluded.contains(&node_id),
-                    contact: reports.remove(&node_id).map_or_else(unreported, Contact::Reported),
+                    contact,
+                    only_copies: if is_awaited { state.only_copies(node_id).count() as u64 } else { 0 },
                     is_cut_off: false,
                 }
             });

@@ -20,6 +20,7 @@ mod gaps;
 pub(crate) mod level;
 mod nodes;
 mod offload;
+mod only_copies;
 mod owners;
 mod partition;
 mod partitions;

@@ -8,10 +8,12 @@ use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::{Member, NodeId};
 use walrus_metadata::state::{Command, NodeInfo, Outcome, State};
 use walrus_peer::handshake::{Purpose, fingerprint};
-use walrus_peer::{Peers, REPLACED, control};
+use walrus_peer::{PeerError, Peers, REPLACED, control};
 use walrus_security::Stream;
 
 use crate::MetadataError;
+use crate::conflicts::Conflicts;
+use crate::incarnations::Incarnations;
 use crate::raft::RaftNode;
 use crate::rpc::{Joined, Rejection, Reply, Request};
 
@@ -23,6 +25,10 @@ const REJECTED_RETRY: Duration = Duration::from_secs(1);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a member to list the addresses that it knows.
 const ADDRESSES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a join request waits for the other nodes to recover the open segments of the node's previous disk.
+const RECOVERY_WAIT: Duration = Duration::from_secs(3);
+/// Part of the refusal that lasts until an operator acts.
+const ONLY_COPY: &str = "may hold the only copy";
 
 /// A node with an empty directory that asks to join.
 #[derive(Clone, Copy)]
@@ -48,12 +54,21 @@ pub(crate) async fn join(
                 Err(problem) => problem,
             };
             if problem != *last_problem {
-                tracing::info!(%address, %problem, "not joined yet");
+                if needs_operator(&problem) {
+                    tracing::error!(%address, %problem, "failed to join");
+                } else {
+                    tracing::info!(%address, %problem, "not joined yet");
+                }
                 *last_problem = problem;
             }
         }
         sleep(RETRY).await;
     }
+}
+
+/// Returns true if waiting is unlikely to end this reason for not having joined.
+pub(crate) fn needs_operator(problem: &str) -> bool {
+    problem.contains(ONLY_COPY)
 }
 
 /// Asks the node at `address` once to admit this node. Returns the reason if it does not.
@@ -79,6 +94,7 @@ pub(crate) async fn ask_to_join(
         Reply::Join(Ok(joined)) => Ok(joined),
         Reply::Join(Err(rejection)) => Err(rejection.to_string()),
         Reply::UnsupportedLevel(level) => Err(peers.level().refuse(level).to_string()),
+        Reply::Bad(reason) => Err(reason),
         _ => Err("unexpected reply".into()),
     }
 }
@@ -135,14 +151,20 @@ pub(crate) async fn raise_level(raft_node: Arc<RaftNode>) {
     }
 }
 
-/// Registers this incarnation, and registers it again whenever the metadata disagrees.
-pub(crate) async fn register(raft_node: Arc<RaftNode>) {
+/// Registers this incarnation, and registers it again whenever the metadata disagrees. Does not register if the data
+/// directory is outdated.
+pub(crate) async fn register(raft_node: Arc<RaftNode>, incarnations: Incarnations, conflicts: Conflicts) {
+    let mut is_verified = !incarnations.is_valid();
+    let mut unsettled = Some(incarnations);
     let mut applied = raft_node.view.index();
     let mut logged = false;
     loop {
         applied.borrow_and_update();
         let registered = raft_node.view.read(|state| state.nodes.get(&raft_node.node_id) == Some(&raft_node.info));
         if registered {
+            if let Some(incarnations) = unsettled.take() {
+                tokio::spawn(incarnations.settle());
+            }
             if applied.changed().await.is_err() {
                 return;
             }
@@ -150,7 +172,17 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
         }
 
         let command = Command::RegisterNode { node_id: raft_node.node_id, info: raft_node.info.clone() };
-        let outcome = raft_node.propose(command).await;
+        let outcome = match &unsettled {
+            Some(incarnations) if !is_verified => match raft_node.is_outdated(incarnations).await {
+                Ok(true) => return conflicts.report_outdated(),
+                Ok(false) => {
+                    is_verified = true;
+                    continue;
+                }
+                Err(error) => Err(error),
+            },
+            _ => raft_node.propose(command).await,
+        };
         // A removed node may never learn the outcome of its proposals, so check the state.
         let has_left = raft_node.view.read(|state| {
             let is_known = state.generation(raft_node.node_id) >= Some(raft_node.info.generation);
@@ -166,7 +198,7 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
             _ if has_left => {
                 tracing::info!(
                     node_id = %raft_node.node_id,
-                    "this node has left the cluster and can be stopped; to rejoin, use an empty --data-dir and --join"
+                    "this node has left the cluster and can be stopped; to rejoin, use a new --data-dir and --join"
                 );
                 sleep(REJECTED_RETRY).await;
             }
@@ -185,6 +217,23 @@ pub(crate) async fn register(raft_node: Arc<RaftNode>) {
 }
 
 impl RaftNode {
+    /// Returns true if the cluster has last seen an incarnation on this disk that the disk does not know.
+    async fn is_outdated(&self, incarnations: &Incarnations) -> Result<bool, MetadataError> {
+        let caught_up = self.read_index.catch_up().await;
+        let Some(known) = self.view.read(|state| state.nodes.get(&self.node_id).cloned()) else {
+            return caught_up.map(|()| false);
+        };
+        // No entries arrive at a wrong address. The Raft leader says so only in its reply to a registration.
+        let NodeInfo { peer_address, incarnation_id, generation, .. } = &self.info;
+        if caught_up.is_err()
+            && known.peer_address != *peer_address
+            && !self.peers.is_at(peer_address, self.node_id, *incarnation_id).await
+        {
+            return Err(MetadataError::OutOfReach(peer_address.clone()));
+        }
+        caught_up.map(|()| known.generation == *generation && !incarnations.contains(known.incarnation_id))
+    }
+
     /// Returns the peer addresses that the other nodes have registered, including those in entries that are not applied.
     ///
     /// The commit index reaches the disk only with the next append. After a restart, this node therefore cannot apply
@@ -206,11 +255,25 @@ impl RaftNode {
 
     /// Exchanges addresses with the node at `address`. Returns the connection if that is another member.
     async fn introduce_to(&self, address: &str) -> Option<Stream> {
-        let (stream, answer) = self.peers.connect_to(address, NodeId::NONE, Purpose::Control).await.ok()?;
+        let connected = self.peers.connect_to(address, NodeId::NONE, Purpose::Control).await;
+        if matches!(connected, Err(PeerError::Rejected { .. })) {
+            self.claim_node_at(address).await;
+        }
+        let (stream, answer) = connected.ok()?;
         (answer.node_id != self.node_id).then(|| {
             self.peers.learn(answer.node_id, address);
             stream
         })
+    }
+
+    /// Calls the member that is registered at `address` by its id, which keeps it from founding a cluster if it has
+    /// lost its disk. Without a Raft leader, only elections would call it, and those are too rare.
+    async fn claim_node_at(&self, address: &str) {
+        let is_there = |(node_id, node): (&NodeId, &NodeInfo)| (node.peer_address == address).then_some(*node_id);
+        if let Some(node_id) = self.view.read(|state| state.nodes.iter().find_map(is_there)) {
+            // The hello is all that matters.
+            let _ = self.peers.connect_to(address, node_id, Purpose::Control).await;
+        }
     }
 
     /// Like [`RaftNode::introduce_to`], but returns the addresses in that member's metadata.
@@ -219,6 +282,35 @@ impl RaftNode {
         let request = Request::Addresses.encode();
         let body = timeout(ADDRESSES_TIMEOUT, control::call_once(stream, &request)).await.ok()?.ok()?;
         if let Ok(Reply::Addresses(addresses)) = Reply::decode(&body) { Some(addresses) } else { None }
+    }
+
+    /// Returns the name of a partition that keeps the node's registered disk from being replaced by that of `info`.
+    async fn partition_that_needs_disk(&self, node_id: NodeId, info: &NodeInfo) -> Result<Option<String>, Rejection> {
+        let first = |state: &State| {
+            if !state.replaces_disk(node_id, info) {
+                return None;
+            }
+            let partition = state.only_copies(node_id).next()?;
+            Some((partition.id, partition.name(), state.nodes.get(&node_id)?.clone()))
+        };
+        let deadline = Instant::now() + RECOVERY_WAIT;
+        while let Some((id, name, known)) = self.view.read(first) {
+            // The operator must not be advised to give up the disk of a node that runs.
+            if self.peers.is_at(&known.peer_address, node_id, known.incarnation_id).await {
+                return Err(Rejection::NodeIdInUse(node_id));
+            }
+            let still_needs = |state: &State| {
+                state.replaces_disk(node_id, info)
+                    && state.partition_by_id(id).is_some_and(|partition| state.has_only_copy(node_id, partition))
+            };
+            while self.view.read(still_needs) {
+                if Instant::now() >= deadline {
+                    return Ok(Some(name));
+                }
+                sleep(RETRY).await;
+            }
+        }
+        Ok(None)
     }
 
     /// Registers a node with an empty directory under its next generation.
@@ -239,6 +331,13 @@ impl RaftNode {
         // Once admitted, such a node would exit. As a new voter, it could take the majority with it.
         if !has_tiering && let Some(user) = self.view.read(State::user_of_tiering) {
             return Err(Rejection::NeedsTiering(user));
+        }
+        if let Some(partition) = self.partition_that_needs_disk(node_id, &info).await? {
+            return Ok(Reply::Bad(format!(
+                "the disk that node {node_id} last ran with {ONLY_COPY} of records, such as those of `{partition}`, so \
+                 the cluster accepts no other. Stop this node, mount that volume and start it again. If the disk is \
+                 lost for good, give up those records with `walrus-cli cluster decommission {node_id} --lost`"
+            )));
         }
 
         let generation = self.view.read(|state| {

@@ -10,9 +10,10 @@ use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use walrus_common::types::NodeId;
 use walrus_metadata::placement;
 use walrus_metadata::placement::LeaderCounts;
-use walrus_metadata::state::{Command, NodeInfo, Outcome};
+use walrus_metadata::state::{Command, Incarnation, NodeInfo, Outcome, State};
 use walrus_peer::control::CallError;
 
 use super::partition_limit::{NewPartitions, PartitionLimit};
@@ -228,6 +229,8 @@ fn fill_in(
     }
     let now = raft_node.clock.now();
     let leases = raft_node.leases(now);
+    let is_registering = matches!(command, Command::RegisterNode { .. })
+        && !raft_node.log.addresses_after(raft_node.view.applied_index()).is_empty();
     raft_node.view.read(|state| {
         if let Command::RegisterNode { node_id, info } = command
             && info.generation == state.next_generation(*node_id)
@@ -235,6 +238,10 @@ fn fill_in(
             // Another process may be running under this node id. Only an expired lease rules that out.
             let granter = &raft_node.granter;
             let is_free = !state.nodes.contains_key(node_id) || granter.is_expired(*node_id, now);
+            if is_free && !may_replace_disk(raft_node, state, *node_id, info, is_registering) {
+                // The joining node asks again, and the member that it asks tells it the reason.
+                return Err(Rejection::NotRegistered);
+            }
             if !is_free || !granter.admit(*node_id, info.incarnation_id, now) {
                 return Err(Rejection::NodeIdInUse(*node_id));
             }
@@ -244,6 +251,25 @@ fn fill_in(
     })?;
     let bytes = serde_json::to_vec(command).map_or(usize::MAX, |bytes| bytes.len());
     if bytes > COMMAND_BYTES_MAX { Err(Rejection::TooLarge(bytes)) } else { Ok(bytes) }
+}
+
+/// Returns false if registering `info` could give up an only copy. `is_registering` is true if the log has a
+/// registration that `state` lacks.
+///
+/// Disks are replaced one at a time. Otherwise the two that hold a segment could each go because the other has it.
+fn may_replace_disk(
+    raft_node: &RaftNode,
+    state: &State,
+    node_id: NodeId,
+    info: &NodeInfo,
+    is_registering: bool,
+) -> bool {
+    if !state.replaces_disk(node_id, info) {
+        return true;
+    }
+    let admitted = raft_node.granter.admitted(raft_node.clock.now());
+    let is_pending = |it: &Incarnation| it.node_id != node_id && !state.is_current(it.node_id, it.incarnation_id);
+    !is_registering && !admitted.iter().any(is_pending) && state.only_copies(node_id).next().is_none()
 }
 
 /// Appends an entry and returns its index and outcomes once it is applied locally. If `term` is set, the commands take

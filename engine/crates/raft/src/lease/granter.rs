@@ -202,6 +202,16 @@ impl Granter {
         self.update(node_id, reserve).unwrap_or(true)
     }
 
+    /// Returns the incarnations for which [`Granter::admit`] still reserves a node id.
+    pub(crate) fn admitted(&self, now: Instant) -> Vec<Incarnation> {
+        let Some(leading) = self.leading() else { return Vec::new() };
+        let reserved = leading.nodes.iter().filter_map(|(node_id, node)| {
+            let (incarnation_id, until) = node.admitted?;
+            (now < until).then_some(Incarnation { node_id: *node_id, incarnation_id })
+        });
+        reserved.collect()
+    }
+
     /// Replaces the set of nodes whose renewals are rejected. Once their leases expire, their segments can be
     /// reassigned.
     pub(crate) fn withhold(&self, nodes: BTreeSet<NodeId>) {

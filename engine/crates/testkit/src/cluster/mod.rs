@@ -132,6 +132,15 @@ impl Cluster {
         self.start_node(id);
     }
 
+    /// Like [`Cluster::replace_disk`], and gives up the records that only the old disk has.
+    pub fn give_up_disk(&mut self, id: u64) {
+        self.node_mut(id).kill();
+        self.node_mut(id).wipe();
+        let mut client = self.client(self.other_than(&[id]));
+        eventually(&format!("the disk of node {id} is declared lost"), || client.leave_lost(NodeId(id)).ok());
+        self.start_node(id);
+    }
+
     /// Cuts and restores the power of these nodes' machines simultaneously. The caller restarts the nodes.
     pub fn cut_power(&mut self, ids: &[u64], cache: DiskCache) {
         self.power_off(ids, cache);

@@ -88,10 +88,14 @@ pub(super) fn decommission(
     let mut others = Client::with_config(config)?;
     super::start_removal(session, node_id, lost)?;
 
-    let mut remaining = || -> Result<ControlFlow<(), String>, Failure> {
+    // Breaks with true if the node has left.
+    let mut remaining = || -> Result<ControlFlow<bool, String>, Failure> {
         let membership: ClusterReport = parse_reply(others.cluster_status()?)?;
-        if membership.nodes.iter().all(|member| member.node_id != node_id) {
-            return Ok(ControlFlow::Break(()));
+        match membership.node(node_id) {
+            None => return Ok(ControlFlow::Break(true)),
+            // Only the registration of another disk ends a removal in this way.
+            Some(member) if !member.leaving => return Ok(ControlFlow::Break(false)),
+            Some(_) => {}
         }
         let metrics = nodes::metrics(&mut others)?.broker;
         let share = metrics.balance.nodes.iter().find(|share| share.node == node_id);
@@ -104,7 +108,7 @@ pub(super) fn decommission(
         )))
     };
 
-    follow(session, max_wait, || match remaining() {
+    let has_left = follow(session, max_wait, || match remaining() {
         // Removing the Raft leader causes an election.
         Err(Failure::Client(error)) if error.retry() != Retry::FailsAgain => {
             Ok(ControlFlow::Continue(format!("waiting for the cluster: {error}")))
@@ -112,6 +116,13 @@ pub(super) fn decommission(
         result => result,
     })?;
 
+    if !has_left {
+        let message = format!("node {node_id} has rejoined with a new disk, and stays in the cluster");
+        if !lost {
+            return Err(Failure::Refused(format!("{message}; to remove it, run this command again")));
+        }
+        return Ok(session.output.done(json!({ "node_id": node_id, "rejoined": true }), &message)?);
+    }
     let message = format!("node {node_id} has left the cluster, and can be stopped");
     Ok(session.output.done(json!({ "node_id": node_id }), &message)?)
 }

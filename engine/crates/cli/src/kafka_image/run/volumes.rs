@@ -162,7 +162,7 @@ fn refuse_hidden_records(container: &Container, named: &[String], dir: &str) -> 
     let Some(former) = former.filter(|_| !holds(dir, WALRUS_FILE)) else { return Ok(()) };
     let problem = format!(
         "holds Walrus's records, but the broker would start empty in {dir}; move the files there, or undo the change \
-         of the volumes or of KAFKA_LOG_DIRS. To start empty, delete the files, or their volume"
+         of the volumes or of KAFKA_LOG_DIRS. To start empty, move the files aside, or detach their volume"
     );
     Err(refusal(former, &problem))
 }

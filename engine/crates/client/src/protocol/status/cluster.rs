@@ -75,6 +75,9 @@ pub struct Member {
     pub excluded: bool,
     /// What the node has answered.
     pub contact: Contact,
+    /// If the node is down: the number of partitions of which its disk may hold an only copy.
+    #[serde(default, skip_serializing_if = "walrus_common::level::is_default")]
+    pub only_copies: u64,
     /// The node does not answer a client, which only that client can know.
     #[serde(skip)]
     pub is_cut_off: bool,

@@ -173,6 +173,16 @@ fn check_member(cluster: &ClusterReport, member: &Member, all: &mut Vec<Problem>
         }
         // The node has just reported its delays, so it runs and can be reached. They explain why it does not answer.
         _ if cluster.slow_nodes.iter().any(|(slow, _)| *slow == id) => {}
+        Contact::Down if member.only_copies > 0 => {
+            let count = member.only_copies;
+            let text = format!(
+                "is down or cut off, and its disk may hold the only copy of records in {count} partition{}; start it \
+                 with that volume mounted and check its network, or give them up with `cluster decommission {id} \
+                 --lost`",
+                if count == 1 { "" } else { "s" }
+            );
+            add(ProblemKind::NodeDown, &text);
+        }
         Contact::Down => add(
             ProblemKind::NodeDown,
             "is down or cut off; start it, check its network, or remove it with `cluster decommission`",
