@@ -13,5 +13,6 @@
 #![cfg_attr(feature = "sim", allow(dead_code, reason = "the simulation does not use the thread shutdown code"))]
 
 pub mod admin;
+pub mod data_location;
 pub mod node;
 pub mod tools;

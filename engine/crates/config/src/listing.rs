@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// One setting as text.
+#[derive(Clone)]
 pub struct Listed {
     pub(crate) section: String,
     pub(crate) name: String,
@@ -42,6 +43,17 @@ pub struct Listing(Arc<[Listed]>);
 impl Listing {
     pub fn settings(&self) -> &[Listed] {
         &self.0
+    }
+
+    /// Returns a copy in which the setting `name` has a value that was chosen after loading.
+    #[must_use]
+    pub fn with(&self, name: &str, value: &str, source: &str) -> Self {
+        let mut settings = self.0.to_vec();
+        for setting in settings.iter_mut().filter(|setting| setting.name == name) {
+            setting.values = vec![value.to_owned()];
+            setting.source = Some(source.to_owned());
+        }
+        Listing(settings.into())
     }
 }
 

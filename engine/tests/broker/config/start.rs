@@ -22,6 +22,7 @@ fn check_config_touches_neither_the_disk_nor_the_ports() {
     let check = |file: String| {
         std::fs::write(dir.path().join("walrus.toml"), file).expect("the file is written");
         let mut command = Command::new(binary());
+        command.env("XDG_DATA_HOME", dir.path().join("data"));
         command.args(["--config", "walrus.toml", "--check-config"]).current_dir(&dir).output().expect("walrus runs")
     };
     let valid = check(format!("client-port = {port}"));
@@ -132,7 +133,7 @@ fn start_as_service(dir: &std::path::Path, flags: &[&str]) -> (Process, impl Fn(
     let socket = UnixDatagram::bind(dir.join("notify")).expect("a socket");
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
     let mut command = Command::new(binary());
-    command.args(["--client-port", "0", "--raft-port", "0", "--log", "off"]).args(flags);
+    command.args(["--client-port", "0", "--raft-port", "0", "--log", "off", "--data-dir", "data"]).args(flags);
     let process = Process::spawn(command.current_dir(dir).env("NOTIFY_SOCKET", dir.join("notify")));
     let receive = move || {
         let mut message = [0; 256];
