@@ -5,13 +5,12 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use walrus_common::types::NodeId;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::process::segment_files;
 use walrus_testkit::timing::FAILOVER;
 
-use crate::support::verdict::cli_json;
+use crate::support::verdict::{cli, cli_json};
 
 const REFUSAL: &str = "may hold the only copy";
 
@@ -92,11 +91,15 @@ fn an_operator_gives_up_the_only_copy_and_its_files_stay_if_the_volume_returns()
     cluster.wait_healthy();
     eventually("the loss is reported", || cluster.reported_loss(&topic));
 
-    // The new disk has open segments of its own by now.
-    cluster.node_mut(1).kill();
-    eventually("the new disk is declared lost", || cluster.client(2).leave_lost(NodeId(1)).ok());
+    // Otherwise the new disk would hold the only copy of the open segment.
+    assert!(cli(cluster.node(2), &format!("topic alter {topic} --replicas 3")).status.success());
+    eventually("the open segment has three replicas", || {
+        cluster.state(2, &topic)["replicas"].as_array().is_some_and(|replicas| replicas.len() == 3)
+    });
+    cluster.wait_fully_replicated(2);
     mount(&mut cluster, 1);
     eventually("the file is kept", || cluster.node(1).log().contains("kept a file that may hold records"));
+    cluster.node_mut(1).kill();
     let files = fs::read_dir(cluster.node(1).data_dir().join("segments")).expect("the directory exists").flatten();
     let kept = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|it| it == "unreadable"));
     let dump =
