@@ -40,6 +40,7 @@ pub const KAFKAS_RULES: &[(&str, &str)] = &[
     ("transaction-timeout-fences", "true"),
     ("transaction-max-timeout-ms", "900000"),
     // Groups.
+    ("group-retention-ms", "604800000"),
     ("group-empty-retention-ms", "600000"),
     ("group-extensions", "false"),
     ("group-share-min-heartbeat-interval-ms", "5000"),

@@ -3,10 +3,26 @@
 use clap::Args;
 
 use super::validate::require;
-use super::{ConfigError, GROUPS};
+use super::{Config, ConfigError, GROUPS};
 
 /// The longest lock in a share group, and the longest delay before a redelivery.
 pub const SHARE_DELAY_MS_MAX: u64 = 12 * 3_600_000;
+
+/// How long an offset or a cursor whose record has been deleted is kept by default.
+const OUTDATED_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
+
+impl Config {
+    /// Returns how long an offset or a cursor must have been unused before it expires, or 0 if none does.
+    pub fn group_unused_ms(&self) -> u64 {
+        self.group_retention_ms.unwrap_or(OUTDATED_RETENTION_MS)
+    }
+
+    /// Returns true if it must also lie before the start of its log. Deleting any other, even one at the end, would make
+    /// its reader skip or repeat records.
+    pub fn keeps_positions_in_log(&self) -> bool {
+        self.group_retention_ms.is_none()
+    }
+}
 
 /// The flags of groups. Use the same values on all nodes.
 #[derive(Debug, Clone, Args)]

@@ -294,9 +294,10 @@ pub struct Config {
     pub remote_delete_delay_ms: u64,
 
     /// Delete cursors and committed offsets that have been unused for this long, like `offsets.retention.minutes` in
-    /// Kafka; 0 keeps them forever.
-    #[arg(long, value_name = "MS", default_value_t = Config::default().group_retention_ms, help_heading = GROUPS)]
-    pub group_retention_ms: u64,
+    /// Kafka, even if their records are unread; 0 keeps them forever. Without it, they last as long as their records,
+    /// and at least seven days.
+    #[arg(long, value_name = "MS", help_heading = GROUPS)]
+    pub group_retention_ms: Option<u64>,
     #[command(flatten)]
     pub groups: GroupConfig,
     /// Maximum number of `GET` cursors in the cluster. A group has one per partition that it reads.
@@ -421,7 +422,7 @@ impl Default for Config {
             remote_storage: None,
             offload_bytes_per_second: 100_000_000,
             remote_delete_delay_ms: 3_600_000,
-            group_retention_ms: 7 * 24 * 3_600_000,
+            group_retention_ms: None,
             groups: GroupConfig::default(),
             max_cursors: 200_000,
             flush_interval_ms: 5_000,

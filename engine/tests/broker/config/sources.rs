@@ -106,7 +106,7 @@ fn sizes_and_times_accept_units() {
     let config = config("--max-segment-bytes 512MiB --idle-timeout-ms 1m30s", "WALRUS_LEASE_TIMEOUT_MS=1.5s", file);
     assert_eq!((config.segment_bytes, config.max_frame_bytes), (512 << 20, 1 << 20));
     assert_eq!((config.idle_timeout_ms, config.lease_timeout_ms), (90_000, 1500));
-    assert_eq!(config.group_retention_ms, 172_800_000);
+    assert_eq!(config.group_retention_ms, Some(172_800_000));
     for flag in ["max-segment-bytes=512M", "max-segment-bytes=-1", "idle-timeout-ms=5M", "idle-timeout-ms=1500us"] {
         assert!(load(&format!("--{flag}"), "", "").expect_err(flag).contains("invalid value"));
     }

@@ -93,7 +93,7 @@ fn a_commit_that_changes_nothing_writes_nothing() {
 #[test]
 fn a_commit_that_changes_nothing_keeps_its_offset_from_expiring() {
     const RETENTION: Duration = Duration::from_millis(800);
-    let broker = TestBroker::start_with(|config| config.group_retention_ms = RETENTION.as_millis() as u64);
+    let broker = TestBroker::start_with(|config| config.group_retention_ms = Some(RETENTION.as_millis() as u64));
     broker.client().call("REGISTER t partitions=2");
     let client = &mut connect(&broker);
     let mut committed_at = Instant::now();

@@ -49,7 +49,7 @@ fn check_archive(archive: &Path) {
     let mut broker = TestBroker::start_with(|config| {
         unpack(archive, &config.data_dir);
         // The groups in the archive must not expire as it ages.
-        config.group_retention_ms = 0;
+        config.group_retention_ms = Some(0);
     });
     check_contents(&mut broker.client());
     eventually("the level is one of this release", || {

@@ -51,7 +51,7 @@ fn an_empty_get_creates_no_group() {
 #[test]
 fn unused_groups_expire_and_an_empty_get_counts_as_use() {
     const RETENTION: Duration = Duration::from_millis(400);
-    let broker = TestBroker::start_with(|config| config.group_retention_ms = RETENTION.as_millis() as u64);
+    let broker = TestBroker::start_with(|config| config.group_retention_ms = Some(RETENTION.as_millis() as u64));
     let mut client = broker.client();
     client.call("REGISTER t");
     client.call("PUT t x");

@@ -329,8 +329,8 @@ pub fn describe_broker(defaults: &Defaults<'_>) -> Vec<Entry> {
         Entry { synonyms: vec![value.clone()], value, kind, is_read_only: true, documentation: "" }
     };
     let int = Kind::Int(0, i32::MAX);
-    // 0 means that offsets never expire. Kafka has no such value, so report the largest one.
-    let retention_ms = if node.group_retention_ms == 0 { u64::MAX } else { node.group_retention_ms };
+    // Kafka has no value for offsets that never expire, or only after their records, so report the largest one.
+    let retention_ms = node.group_retention_ms.filter(|ms| *ms > 0).unwrap_or(u64::MAX);
     let retention_minutes = i32::try_from(retention_ms.div_ceil(60_000)).unwrap_or(i32::MAX);
     let mut entries = vec![
         own("node.id", int, node.node_id.to_string()),

@@ -1,4 +1,6 @@
 //! Decides when committed offsets expire, and has the coordinators delete them.
+//!
+//! *Invariant:* unless `--group-retention-ms` is set, an offset expires only once it lies before the start of its log.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -7,13 +9,14 @@ use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::wall_clock::WallClock;
 use walrus_context::jobs::{BoxFuture, Job, JobKind, JobResult, Outcome, Pace, Subject};
+use walrus_metadata::state::State as Metadata;
 use walrus_partitions::partition::{Partition, Route};
 
 use super::Coordinators;
 use super::coordinator::Coordinator;
 use super::group::Group;
 use super::pending::PendingOffsets;
-use super::records::TopicPartition;
+use super::records::{StoredOffset, TopicPartition};
 use crate::state_log::after_error;
 
 /// Returns for how long a stored offset stands in for the commits that repeat it. Offsets are kept for this much longer
@@ -43,7 +46,7 @@ impl Job for GroupCleanupJob {
     fn round(&mut self) -> BoxFuture<'_, JobResult> {
         let GroupCleanupJob { groups, clock } = self;
         Box::pin(async move {
-            let retention_ms = groups.context.config.group_retention_ms;
+            let retention_ms = groups.context.config.group_unused_ms();
             clock.observe(now_ms(), Instant::now());
             // Expire nothing while the wall clock has recently jumped. A jump forwards would make recent offsets look
             // old.
@@ -79,6 +82,9 @@ impl Coordinator {
     ) -> Vec<&'a TopicPartition> {
         let mut obsolete = group.expired_offsets(cutoff_ms);
         self.context.metadata.view(|known| {
+            if self.context.config.keeps_positions_in_log() {
+                obsolete.retain(|partition| is_before_log(known, &group.offsets[*partition]));
+            }
             let deleted = group.offsets.iter().filter(|(_, offset)| known.is_deleted(offset.partition_id));
             obsolete.extend(deleted.map(|(partition, _)| partition));
         });
@@ -87,6 +93,12 @@ impl Coordinator {
         obsolete.retain(|partition| !pending.has(name, partition));
         obsolete
     }
+}
+
+/// Returns true if retention has deleted the record at this offset, also from the bucket.
+fn is_before_log(metadata: &Metadata, offset: &StoredOffset) -> bool {
+    let partition = metadata.partition_by_id(offset.partition_id);
+    partition.is_some_and(|info| offset.committed.offset < info.first_offset().0 as i64)
 }
 
 impl Group {

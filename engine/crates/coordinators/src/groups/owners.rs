@@ -9,17 +9,32 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use walrus_common::collections::CollectOrdered;
+use walrus_logging::OncePerMinute;
 use walrus_security::quota::QuotaKind;
 
 use super::records::Event;
 use super::state::State;
 use super::{Coordinator, Coordinators, GroupError};
 
+static LACKS_MEMORY: OncePerMinute = OncePerMinute::new(10);
+
 impl Coordinator {
     /// Returns true if the limits allow a request of `user` to create this group if needed, and to add `bytes` to it.
     pub(super) fn may_grow(&self, state: &State, name: &str, user: Option<&str>, bytes: usize) -> bool {
         let may_create = || state.owners.is_below(user, self.context.owners.quota(user, QuotaKind::Groups));
-        state.can_grow(name, user, bytes) && (state.groups.contains_key(name) || may_create())
+        if !state.can_grow(name, user, bytes) {
+            // Kafka's responses to commits and joins have no text that could name the remedy.
+            if LACKS_MEMORY.admit(user) {
+                tracing::warn!(
+                    group = ?name,
+                    user,
+                    "failed to store a group or an offset, because their memory is full; delete unused groups with \
+                     `walrus-cli group delete`, let them expire with --group-retention-ms, or give the node more memory"
+                );
+            }
+            return false;
+        }
+        state.groups.contains_key(name) || may_create()
     }
 
     /// Fails if `user` has reached `max_group_members` on this node.

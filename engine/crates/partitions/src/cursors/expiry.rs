@@ -1,4 +1,7 @@
-//! Deletes cursors that have been unused for longer than `--group-retention-ms`.
+//! Deletes the cursors that nobody uses.
+//!
+//! *Invariant:* unless `--group-retention-ms` is set, a cursor expires only once it lies before the start of its log. A
+//! new cursor starts there too, so its reader neither skips nor repeats a record.
 //!
 //! The time of last use is stored in the metadata, because the leader can change with every segment. Each commit
 //! updates it. A group that polls without finding records commits nothing, so this task records its use a few times per
@@ -9,10 +12,10 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::PartitionId;
+use walrus_common::types::{Offset, PartitionId};
 use walrus_common::wall_clock::WallClock;
 use walrus_context::jobs::{BoxFuture, Job, JobError, JobResult, Outcome, Pace};
-use walrus_metadata::state::{Command, CursorCommit, CursorInfo, CursorMove};
+use walrus_metadata::state::{Command, CursorCommit, CursorInfo, CursorMove, PartitionInfo};
 
 use super::get::MOVES_MAX;
 use crate::Log;
@@ -47,7 +50,7 @@ impl Job for CursorExpiryJob {
     fn round(&mut self) -> BoxFuture<'_, JobResult> {
         let CursorExpiryJob { log, clock, schedule, unused } = self;
         Box::pin(async move {
-            let retention_ms = log.context().config.group_retention_ms;
+            let retention_ms = log.context().config.group_unused_ms();
             clock.observe(now_ms(), Instant::now());
             let due = schedule.due(log, now_ms(), |partition, at_ms| has_work(log, partition, at_ms));
             // Expire nothing while the clock has recently jumped. Requiring two consecutive checks is not enough by itself,
@@ -73,13 +76,19 @@ impl Job for CursorExpiryJob {
 /// Returns true if a check at that time may forget, refresh or delete a cursor.
 fn has_work(log: &Log, partition: &Partition, at_ms: u64) -> bool {
     let cursors = partition.cursors();
-    let retention_ms = log.context().config.group_retention_ms;
+    let retention_ms = log.context().config.group_unused_ms();
     log.context().metadata.view(|state| {
         state.partition_by_id(partition.id).is_some_and(|info| {
-            let plan = || plan(&info.cursors, |group| cursors.used_ms(group), at_ms, retention_ms);
+            let plan =
+                || plan(&info.cursors, kept_from(log, info), |group| cursors.used_ms(group), at_ms, retention_ms);
             cursors.has_new(&info.cursors) || retention_ms > 0 && plan() != Plan::default()
         })
     })
+}
+
+/// Returns the offset from which the partition's cursors never expire.
+fn kept_from(log: &Log, info: &PartitionInfo) -> Offset {
+    if log.context().config.keeps_positions_in_log() { info.first_offset() } else { Offset(u64::MAX) }
 }
 
 /// The result of checking one partition's cursors.
@@ -93,7 +102,13 @@ struct Plan {
 
 /// Decides which cursors to refresh and which have expired. `used_ms` returns a group's last use as seen by this node,
 /// or 0 if there was none.
-fn plan(cursors: &BTreeMap<String, CursorInfo>, used_ms: impl Fn(&str) -> u64, now_ms: u64, retention_ms: u64) -> Plan {
+fn plan(
+    cursors: &BTreeMap<String, CursorInfo>,
+    kept_from: Offset,
+    used_ms: impl Fn(&str) -> u64,
+    now_ms: u64,
+    retention_ms: u64,
+) -> Plan {
     let mut plan = Plan::default();
     let step_ms = retention_ms / USAGE_UPDATES;
     for (group, stored) in cursors {
@@ -103,7 +118,7 @@ fn plan(cursors: &BTreeMap<String, CursorInfo>, used_ms: impl Fn(&str) -> u64, n
         let moved = |used_ms| CursorMove { group: group.clone(), cursor: CursorInfo { used_ms, ..*stored } };
         if !is_known || used_ms - stored.used_ms > step_ms {
             plan.used.push(moved(used_ms));
-        } else if now_ms.saturating_sub(used_ms) > retention_ms + step_ms {
+        } else if stored.offset < kept_from && now_ms.saturating_sub(used_ms) > retention_ms + step_ms {
             // The margin of `step_ms` covers a later use that a previous leader saw but did not record.
             plan.unused.push(moved(stored.used_ms));
         }
@@ -124,7 +139,13 @@ async fn expire(
     let segment = partition.last_at();
     let plan = log.context().metadata.view(|state| {
         let info = state.partition_by_id(partition.id)?;
-        Some(plan(&info.cursors, |group| cursors.used_ms(group), now_ms, log.context().config.group_retention_ms))
+        Some(plan(
+            &info.cursors,
+            kept_from(log, info),
+            |group| cursors.used_ms(group),
+            now_ms,
+            log.context().config.group_unused_ms(),
+        ))
     });
     let Some(Plan { used, unused }) = plan else { return Ok(()) };
 
@@ -150,15 +171,13 @@ async fn expire(
 
 #[cfg(test)]
 mod tests {
-    use walrus_common::types::Offset;
-
     use super::*;
 
     const NOW: u64 = 1_000_000;
 
     fn plan_for(stored_ms: u64, known_here_ms: u64) -> (usize, usize) {
         let cursor = CursorInfo { offset: Offset(5), generation: 1, used_ms: stored_ms };
-        let Plan { used, unused } = plan(&[("g".to_owned(), cursor)].into(), |_| known_here_ms, NOW, 1000);
+        let Plan { used, unused } = plan(&[("g".to_owned(), cursor)].into(), Offset(6), |_| known_here_ms, NOW, 1000);
         assert!(used.iter().all(|used| used.cursor.used_ms <= NOW && used.cursor.offset == Offset(5)));
         assert!(unused.iter().all(|unused| unused.cursor == cursor), "a deletion must name the stored cursor");
         (used.len(), unused.len())
@@ -169,6 +188,13 @@ mod tests {
         assert_eq!(plan_for(NOW - 1250, 0), (0, 0), "a later use may not have been recorded");
         assert_eq!(plan_for(NOW - 1251, 0), (0, 1));
         assert_eq!(plan_for(NOW - 1251, NOW - 1250), (0, 0), "used a moment later");
+    }
+
+    #[test]
+    fn a_cursor_whose_record_is_kept_never_expires() {
+        let cursors = [("g".to_owned(), CursorInfo { offset: Offset(5), generation: 1, used_ms: 1 })].into();
+        let expired = |kept_from| plan(&cursors, Offset(kept_from), |_| 0, NOW, 1000).unused.len();
+        assert_eq!([0, 5, 6].map(expired), [0, 0, 1]);
     }
 
     #[test]

@@ -447,7 +447,7 @@ fn session_timeouts_have_the_bounds_of_kafka() {
 
 #[test]
 fn an_abandoned_group_expires_and_leaves_tombstones_for_readers_of_the_internal_topic() {
-    let mut broker = TestBroker::start_with(|config| config.group_retention_ms = 50);
+    let mut broker = TestBroker::start_with(|config| config.group_retention_ms = Some(50));
     broker.client().call("REGISTER t");
     let mut member = Member::new(&broker, None);
     member.join_and_sync();

@@ -2,7 +2,7 @@
 //!
 //! The position in the dead-letter topic is stored only after the copies before it are fsynced. An interrupted run
 //! may therefore repeat one chunk of letters, but loses none. The position is the start offset of a share group without
-//! members. A consumer group's offsets would expire, and the next run would then copy all old letters again.
+//! members. A consumer group's offsets can expire, and the next run would then copy all old letters again.
 
 mod newer_values;
 
