@@ -19,8 +19,7 @@ const IN_WORKING_DIRECTORY: &str = "data";
 ///
 /// Fails if the user has no home directory.
 pub fn resolve(config: &mut Config) -> Result<(), ConfigError> {
-    let is_default = config.listing.settings().iter().any(|it| it.name() == SETTING && it.is_default());
-    if config.temporary_data || (config.data_dir != Path::new(AUTO) && !is_default) {
+    if config.temporary_data || config.data_dir != Path::new(AUTO) {
         return Ok(());
     }
     let here = Path::new(IN_WORKING_DIRECTORY);

@@ -34,7 +34,7 @@ A setting such as --data-dir is also the variable WALRUS_DATA_DIR and the key da
 a variable, which overrides the file. BYTES and MS accept units, such as 512MiB and 30s.
 
 Examples:
-  walrus --data-dir ./data
+  walrus --data-dir /var/lib/walrus
   walrus --config walrus.toml --check-config
   walrus --dev --client-port 0";
 

@@ -71,8 +71,9 @@ pub struct Config {
     /// This node's id, unique in the cluster, from 1 to 65535.
     #[arg(long, value_name = "ID", default_value_t = Config::default().node_id, help_heading = NODE)]
     pub node_id: NodeId,
-    /// Directory for all data of this node. It is created if it does not exist.
-    #[arg(long, default_value = "./data", value_name = "DIR", help_heading = NODE)]
+    /// Directory for all data of this node. It is created if it does not exist. `auto` is ./data if a node has used
+    /// that, and otherwise `walrus` in `$XDG_DATA_HOME` or ~/.local/share.
+    #[arg(long, default_value = "auto", value_name = "DIR", help_heading = NODE)]
     pub data_dir: PathBuf,
     /// Keep the data in a new directory in `TMPDIR`, and delete it when the node stops.
     #[arg(long, conflicts_with = "data_dir", help_heading = NODE)]
@@ -365,7 +366,7 @@ impl Default for Config {
     fn default() -> Self {
         Config {
             node_id: NodeId(1),
-            data_dir: PathBuf::from("./data"),
+            data_dir: PathBuf::from("auto"),
             temporary_data: false,
             dev: false,
             log_filter: "info,openraft=off".into(),
