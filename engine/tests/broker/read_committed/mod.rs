@@ -2,6 +2,7 @@
 
 #[cfg(feature = "cli")]
 pub mod cli;
+mod delayed;
 mod offsets;
 mod records;
 mod version_2;

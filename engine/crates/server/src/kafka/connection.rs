@@ -13,7 +13,7 @@ use std::time::Duration;
 use walrus_common::records::PREFIX_BYTES;
 use walrus_context::access::quotas::QuotaKind;
 use walrus_context::budget::turns;
-use walrus_context::connection_number::ConnectionNumber;
+use walrus_context::connection_number::{ConnectionNumber, WriterClaim};
 use walrus_context::error::{BrokerError, ErrorKind};
 
 use super::apis::Api;
@@ -55,7 +55,9 @@ fn starts_with_write(bytes: &[u8]) -> bool {
 /// A Kafka connection, owned by its task.
 pub(crate) struct Connection {
     pub(super) channel: Channel<PendingProduces>,
-    number: ConnectionNumber,
+    pub(super) number: ConnectionNumber,
+    /// `None` until the first write in transaction version 1.
+    pub(super) writer: Option<Box<WriterClaim>>,
     client_address: Option<IpAddr>,
     pub(super) abilities: Abilities,
     pub(super) leader_deadline: LeaderDeadline,
@@ -111,6 +113,7 @@ impl Connection {
             client_address: channel.client_address(),
             channel,
             number,
+            writer: None,
             abilities,
             leader_deadline: LeaderDeadline::default(),
             missed_predecessor: MissedPredecessor::default(),
@@ -403,6 +406,9 @@ impl Connection {
             Api::ShareFetch => return Box::pin(self.share_fetch(request)).await,
             Api::ShareAcknowledge => return Box::pin(self.share_acknowledge(request)).await,
             Api::SaslHandshake | Api::SaslAuthenticate => return Box::pin(self.reauthenticate(request)).await,
+            Api::TxnOffsetCommit if !request.header.api.is_transaction_version_2(request.header.version) => {
+                self.check_not_closed()?;
+            }
             _ => {}
         }
 

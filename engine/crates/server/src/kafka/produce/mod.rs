@@ -3,6 +3,7 @@
 //! [`order`] explains how an idempotent producer's batches stay in order when one of them fails, and [`forward`] what
 //! happens to a batch whose leader has moved. A large request is handled in [`parts`].
 
+mod abandoned;
 mod append;
 mod attempt;
 pub(super) mod decompress;
@@ -22,6 +23,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walrus_broker::Broker;
+use walrus_common::records::kafka;
 use walrus_context::access::Operation;
 use walrus_context::access::quotas::QuotaKind;
 use walrus_context::budget::Reservation;
@@ -36,6 +38,7 @@ use self::partition_append::PartitionAppend;
 use self::record_errors::{RECORD_ERRORS_MAX, RECORD_ERRORS_VERSION};
 use self::redirect::Redirect;
 use self::transactional::Transaction;
+use super::apis::Api;
 use super::authorize::Guarded;
 use super::connection::Connection;
 use super::errors::Code;
@@ -288,11 +291,18 @@ impl Connection {
             let sent = topic.partition_data.iter();
             sent.filter_map(move |sent| Some((internal_name(name, sent.index)?, sent.records.unwrap_or_default())))
         });
-        let batches = batches.collect();
+        let batches: Vec<_> = batches.collect();
+        let producer = batches.first().and_then(|(_, batch)| kafka::Header::read(batch)).map(|head| head.producer());
 
         let log = Arc::clone(&self.channel.broker.log);
         let mut transaction = Transaction::new(&log, id, version);
         self.channel.send_while(Box::pin(transaction.verify_all(&log, batches))).await?;
+        // Check after the verification, because the client may give up while that waits.
+        if let Some(producer) = producer
+            && !Api::Produce.is_transaction_version_2(version)
+        {
+            self.check_not_abandoned(id, producer)?;
+        }
         Ok(Transactional::Yes { transaction, names })
     }
 
