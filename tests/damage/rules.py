@@ -19,6 +19,8 @@ from tests.support import require
 BLOCKED_AFTER_S = 3
 # The sweeper deletes within two of the nodes' `--remote-delete-delay-ms`.
 SWEEPS_S = 2.5
+# Only the loss of a file or a disk leaves so long a gap.
+UNBOUNDED_GAP = 1 << 29
 
 
 @dataclass(frozen=True)
@@ -179,9 +181,10 @@ class Cell:
             self.accepted |= {gap for gap in self.lost_offsets() if gap[0] == "tiered"}
 
     def lost_offsets(self) -> set[tuple[str, int]]:
-        """Returns the topic and the first offset of each gap that is known to have had records."""
+        """Returns the topic and the first offset of each gap at which readers must stop."""
         gaps = {topic: self.cluster.state(topic)["possible_loss"] for topic in TOPICS}
-        return {(topic, gap["from"]) for topic in TOPICS for gap in gaps[topic] if gap["exact"]}
+        return {(topic, gap["from"]) for topic in TOPICS for gap in gaps[topic]
+                if gap["exact"] or gap["next"] - gap["from"] >= UNBOUNDED_GAP}
 
     def require_stopped(self, reader: Reader) -> bool:
         """Fails if the reader has passed a loss that is not accepted. Returns true if there is such a loss."""

@@ -25,6 +25,17 @@ pub struct Loss {
     pub exact: bool,
 }
 
+impl Loss {
+    /// A gap that is not exact has at least this length if no replica could bound it, because its file or its disk was
+    /// lost: it then covers all that a segment may hold. One after a power cut exceeds the lost records by two seconds of writes.
+    const UNBOUNDED_OFFSETS_MIN: u64 = 1 << 29;
+
+    /// Returns true if readers stop at this gap until an operator accepts it: unless a mere power cut may have left it.
+    pub fn stops_readers(&self) -> bool {
+        self.exact || self.next - self.from >= Self::UNBOUNDED_OFFSETS_MIN
+    }
+}
+
 /// Returns the number of records in `offsets`, which is 0 if the range is reversed.
 pub fn records_between(offsets: Range<Offset>, lost: &[Loss], holes: &Holes) -> u64 {
     let Range { start, end } = offsets;

@@ -151,3 +151,19 @@ fn a_share_group_gets_past_a_corrupt_batch_only_once_the_loss_is_accepted() {
         worker.take("t", "q", 9, Duration::ZERO).is_ok_and(|records| records.iter().any(|record| record.offset == 2))
     });
 }
+
+#[test]
+fn readers_stop_at_an_open_segment_whose_file_is_gone() {
+    let mut broker = TestBroker::start();
+    put_records(&mut broker.client(), 3);
+    broker.stop();
+    std::fs::remove_file(&segment_files(broker.dir.path())[0]).expect("removable");
+    broker.restart();
+
+    let mut client = broker.client();
+    eventually("writes resume", || client.call("PUT t new") == "OK");
+    assert_eq!(client.json("STATE t")["possible_loss"][0]["exact"], false);
+    wait_until_stopped(&mut client, "GET t");
+    assert_eq!(client.json("CLUSTER accept-loss"), json!(["t"]));
+    assert_eq!(client.call("GET t"), "OK new");
+}

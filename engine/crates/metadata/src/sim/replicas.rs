@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::time::Duration;
 
+use walrus_common::counts::Loss;
 use walrus_common::sim::{elapsed, trace};
 use walrus_common::types::{NodeId, PartitionId, SegmentUid};
 use walrus_store::SegmentSpec;
@@ -104,7 +105,7 @@ pub(crate) fn applied(state: &State, command: &Command, outcome: &Outcome) {
                 | Command::Compact { .. }
         ) {
             tracker.stops_readers =
-                state.partitions.values().any(|it| it.has_open_loss() && it.lost.iter().any(|loss| loss.exact));
+                state.partitions.values().any(|it| it.has_open_loss() && it.lost.iter().any(Loss::stops_readers));
             tracker.replica_sets = replica_sets(state);
             // A segment that has been replaced or deleted since its change has no files left to check.
             tracker.changes.retain(|change| tracker.replica_sets.contains_key(&change.spec.uid));

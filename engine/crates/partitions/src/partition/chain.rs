@@ -218,10 +218,10 @@ impl Chain {
         }
     }
 
-    /// Returns the offsets at which readers stop, in order: those that are known to have had records.
+    /// Returns the offsets at which readers stop, in order.
     pub(crate) fn unaccepted_losses(&self) -> impl DoubleEndedIterator<Item = Range<Offset>> {
         let gaps = if self.has_open_loss { &self.gaps[..] } else { &[] };
-        gaps.iter().filter(|gap| gap.exact).map(|gap| gap.from..gap.next)
+        gaps.iter().filter(|gap| gap.stops_readers()).map(|gap| gap.from..gap.next)
     }
 
     /// Describes the start of the last segment, for validating state that was derived from the previous one.

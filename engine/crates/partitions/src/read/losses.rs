@@ -6,11 +6,11 @@
 //! ```
 //!
 //! *Invariant:* while a partition has an [open loss](walrus_metadata::state::PartitionInfo::has_open_loss), no read for a
-//! client or another node passes an offset in an exact gap. The metadata holds
-//! both facts, so this survives restarts, and applies on every node.
+//! client or another node passes an offset in a gap that [stops readers](walrus_common::counts::Loss::stops_readers). The
+//! metadata holds both facts, so this survives restarts, and applies on every node.
 //!
-//! A gap that is not exact stops no reader. Every power cut leaves one in each busy `page-cache` partition, often
-//! without a lost record. The broker's own reads pass all gaps, so that compaction, offloading and the coordinators go on.
+//! The gap that a power cut leaves in each busy `page-cache` partition, often without a lost record, stops no reader. The
+//! broker's own reads pass all gaps, so that compaction, offloading and the coordinators go on.
 
 use std::ops::Range;
 
@@ -60,7 +60,7 @@ fn next_lost(partition: &Partition, request: &ReadRequest) -> Result<Option<Rang
     }
 
     let text = format!(
-        "the records at offsets {} to {} are lost; read from offset {}, or let all readers pass them with \
+        "any records at offsets {} to {} are lost; read from offset {}, or let all readers pass them with \
          `walrus-cli cluster accept-loss`",
         lost.start,
         lost.end - 1,

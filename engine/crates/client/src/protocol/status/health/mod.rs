@@ -283,7 +283,8 @@ fn check_partitions(impaired: &ImpairedPartitions, all: &mut Vec<Problem>) {
     let ImpairedPartitions { unavailable, under_replicated, lost, reassigning } = impaired;
     add(ProblemKind::PartitionsUnavailable, unavailable, "unavailable", "; `topic describe` shows the nodes to start");
     add(ProblemKind::PartitionsUnderReplicated, under_replicated, "under-replicated", "");
-    let remedy = "; `state` lists the offsets that may be lost; readers stop at those that are, until you run `cluster accept-loss`";
+    let remedy =
+        "; `state` lists the offsets that may be lost; readers may stop there until you run `cluster accept-loss`";
     add(ProblemKind::RecordsLost, lost, "incomplete", remedy);
     let remedy = "; the move ends only if all the listed nodes run, have space and are not throttled to 0";
     add(ProblemKind::PartitionsReassigning, reassigning, "half-reassigned", remedy);
