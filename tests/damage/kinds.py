@@ -48,6 +48,8 @@ KINDS = [
         "": "It is a spare file, or a second name of an open segment's file."}),
     Kind("*.seg.orphan, *.seg.unreadable", r"segments/.*\.seg\.(orphan|unreadable)", left_out={
         "": "They are kept for the operator, and no node reads them."}),
+    Kind("scrub-position", r"scrub-position(\.next)?", left_out={
+        "": "It only tells where a pass of the scrubber continues."}),
     Kind("oauth-*.json", r"oauth-.*\.json", left_out={"": "It caches public keys, and concerns no record."}),
     Kind("metadata/incarnations.json", r"metadata/incarnations\.json", left_out={
         "": "If it is damaged or old, the node starts a new one."}),
