@@ -176,6 +176,14 @@ groups:
           summary: "A sealed segment on {{ $labels.instance }} is not offloaded after {{ $value | humanizeDuration }}."
           runbook: docs/runbooks.md#data-is-not-offloaded
 
+      - alert: WalrusQueueRecordsFailing
+        expr: walrus_problems{kind="records_failing"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Records of a share group keep failing on {{ $labels.instance }}; see `walrus-cli cluster status`."
+          runbook: docs/runbooks.md#records-of-a-queue-keep-failing
+
       - alert: WalrusJobFailing
         expr: walrus_problems{kind="job_failing"} > 0
         for: 10m

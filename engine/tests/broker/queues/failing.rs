@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use serde_json::Value;
 use walrus_client::{AckType, Client};
 use walrus_testkit::eventually;
 
 use super::dead_letters::{ENABLE, letters};
-use super::{DEAD_LETTER_TOPIC, Member, RELEASE};
+use super::{ACCEPT, DEAD_LETTER_TOPIC, Member, REJECT, RELEASE};
 use super::{configure, configure_topic, join, prepare, start, start_offset};
 use crate::support::TestBroker;
 
@@ -31,6 +32,31 @@ fn ack(worker: &mut Client, kind: AckType, offsets: &[u64]) {
 fn fail_five_times(member: &mut Member) {
     for deliveries in 1..=5 {
         assert_eq!((member.take(1), member.ack(0, &[RELEASE])), (vec![(0, deliveries)], 0));
+    }
+}
+
+fn problems(broker: &TestBroker) -> Vec<Value> {
+    let page = crate::admin::get(broker.admin_address().expect("has an admin port"), "/status.json").2;
+    let status: Value = serde_json::from_str(&page).expect("is JSON");
+    let all = status["problems"].as_array().expect("a list").iter();
+    all.filter(|problem| problem["kind"] == "records_failing").cloned().collect()
+}
+
+#[test]
+fn a_record_that_keeps_failing_outlasts_a_restart_and_is_a_problem_until_it_is_finished() {
+    for outcome in [ACCEPT, REJECT] {
+        let mut broker = TestBroker::start_with(|config| config.admin_port = Some(0));
+        let mut client = prepare(&broker, 1);
+        fail_five_times(&mut join(&broker, "a"));
+        assert_eq!(start_offset(&mut client), Some(0));
+
+        broker.restart();
+        let problem = eventually("the problem is reported", || problems(&broker).pop());
+        let text = problem["text"].as_str().expect("a text");
+        assert!(text.contains("\"q\"") && text.contains("t/0") && text.contains("offset 0"), "{text}");
+        let mut member = join(&broker, "b");
+        assert_eq!((member.take(1), member.ack(0, &[outcome])), (vec![(0, 6)], 0));
+        eventually("the problem has ended", || problems(&broker).is_empty());
     }
 }
 

@@ -1,16 +1,20 @@
-//! What `SHARE-GROUP`, the console and the metrics show of share groups.
+//! What `SHARE-GROUP`, the console, the status and the metrics show of share groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use walrus_client::protocol::share_group::{Lock, Member, ShareGroup, SharePartition, Unfinished};
+use walrus_client::protocol::status::{FailingRecords, QueuedRecord};
 use walrus_common::collections::CollectOrdered;
 use walrus_common::types::split_partition;
 use walrus_config::GroupConfig;
 use walrus_context::access::{Operation, Resource, Session};
 use walrus_context::error::BrokerError;
+use walrus_context::jobs::NAMED_MAX;
 use walrus_coordinators::groups::GroupError;
-use walrus_coordinators::groups::share::{ShareMemberDescription, SharePartitionDescription, StoredSettings};
+use walrus_coordinators::groups::share::{
+    LastingFailures, ShareMemberDescription, SharePartitionDescription, StoredSettings,
+};
 
 use super::explain;
 use crate::{Broker, settings};
@@ -42,6 +46,29 @@ impl Broker {
         }))
     }
 
+    /// Returns the records that keep failing in the groups that this node coordinates. The first groups have an entry
+    /// each, and the others share one.
+    pub(crate) fn failing_records(&self) -> Vec<FailingRecords> {
+        let all = self.groups.lasting_failures();
+        let mut groups = all.chunk_by(|one, next| one.group == next.group);
+        let mut report = Vec::new();
+        for partitions in groups.by_ref().take(NAMED_MAX) {
+            let first = partitions.iter().find(|it| it.is_full).unwrap_or(&partitions[0]);
+            let example = self.log.partitions().by_id(first.partition_id).map(|partition| QueuedRecord {
+                group: first.group.clone(),
+                partition: partition.name.to_string(),
+                offset: first.first.0,
+            });
+            report.push(FailingRecords { example, ..sum_failures(partitions.iter()) });
+        }
+
+        let others = sum_failures(groups.flatten());
+        if others.partitions > 0 {
+            report.push(others);
+        }
+        report
+    }
+
     fn report_member(&self, described: &ShareMemberDescription, shows: impl Fn(&str) -> bool) -> Member {
         let mut assignment = BTreeMap::<String, Vec<i32>>::new();
         for (topic_id, index) in &described.assignment {
@@ -57,6 +84,16 @@ impl Broker {
             assignment,
         }
     }
+}
+
+fn sum_failures<'a>(partitions: impl Iterator<Item = &'a LastingFailures>) -> FailingRecords {
+    let mut sum = FailingRecords::default();
+    for partition in partitions {
+        sum.partitions += 1;
+        sum.records += partition.count;
+        sum.is_full |= partition.is_full;
+    }
+    sum
 }
 
 fn report_partition(partition: &SharePartitionDescription) -> SharePartition {

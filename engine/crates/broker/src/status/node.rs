@@ -71,6 +71,7 @@ impl Status {
             expired_certificates: expired_certificates(broker),
             unreadable_replicas: log.unreadable_replicas().len() as u64,
             failing,
+            failing_records: broker.failing_records(),
             stored_bytes: log.partitions().all().iter().filter_map(|partition| log.stored_bytes(partition)).sum(),
             memory_limit_bytes: broker.context.config.budgets.limit.bytes() as u64,
             pressure: log.store().health().pressure(),

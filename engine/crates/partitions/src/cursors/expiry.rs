@@ -1,4 +1,4 @@
-//! Deletes the cursors that nobody uses.
+//! Deletes the cursors that no client uses.
 //!
 //! *Invariant:* unless `--group-retention-ms` is set, a cursor expires only once it lies before the start of its log. A
 //! new cursor starts there too, so its reader neither skips nor repeats a record.

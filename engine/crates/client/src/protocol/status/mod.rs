@@ -16,6 +16,7 @@ mod node;
 mod object;
 mod partition;
 mod problem;
+mod queue;
 
 pub use self::cluster::{Affected, ClusterReport, Contact, ImpairedPartitions, Member};
 pub use self::group::{GroupKind, GroupRow};
@@ -25,3 +26,4 @@ pub use self::node::{FailingRequest, NodeReport, RequestKind};
 pub use self::object::{ObjectState, VerifiedObject};
 pub use self::partition::{Condition, PartitionRow};
 pub use self::problem::{Problem, ProblemKind, Severity};
+pub use self::queue::{FailingRecords, QueuedRecord};

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use walrus_common::level::is_default;
 use walrus_common::types::{HandoverCause, Pressure};
 
-use super::JobKind;
+use super::{FailingRecords, JobKind};
 
 /// The state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +58,9 @@ pub struct NodeReport {
     /// The requests and background jobs that keep failing on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<FailingRequest>,
+    /// The records that keep failing in the share groups that this node coordinates.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failing_records: Vec<FailingRecords>,
     /// The size of the node's replicas.
     pub stored_bytes: u64,
     /// The memory from which the node derives its budgets.
@@ -76,6 +79,9 @@ impl NodeReport {
     pub fn redact(&mut self, shows_partition: impl Fn(&str) -> bool, shows_group: impl Fn(&str) -> bool) {
         if self.stalled_partition.as_deref().is_some_and(|name| !shows_partition(name)) {
             self.stalled_partition = None;
+        }
+        for records in &mut self.failing_records {
+            records.example.take_if(|it| !shows_partition(&it.partition) || !shows_group(&it.group));
         }
         for failing in &mut self.failing {
             if !failing.partition.as_deref().is_none_or(&shows_partition)

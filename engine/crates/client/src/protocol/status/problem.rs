@@ -98,6 +98,8 @@ problem_kinds! {
     OffloadFailing = "offload_failing", Warning, "runbooks.md#data-is-not-offloaded";
     /// Ends when the group has no dead records in the partition.
     DeliveryFailing = "delivery_failing", Warning, "runbooks.md#dead-letters-are-not-written";
+    /// Ends when the records are finished, or their group gets a delivery limit.
+    RecordsFailing = "records_failing", Warning, "runbooks.md#records-of-a-queue-keep-failing";
     /// Ends when the work succeeds, or is no longer needed.
     JobFailing = "job_failing", Warning, "runbooks.md#a-background-job-keeps-failing";
     /// Ends with the transaction.

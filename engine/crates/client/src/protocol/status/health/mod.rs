@@ -240,6 +240,11 @@ fn check_report(id: NodeId, report: &NodeReport, all: &mut Vec<Problem>) {
     }
 
     all.extend(report.failing.iter().map(|failing| of_failing(id, failing)));
+    for records in &report.failing_records {
+        let first = records.example.as_ref().map(|it| it.partition.as_str());
+        let problem = of_partitions(ProblemKind::RecordsFailing, first, records.partitions, records.text());
+        all.push(Problem { node_id: Some(id), ..problem });
+    }
 }
 
 fn of_failing(id: NodeId, failing: &FailingRequest) -> Problem {

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use walrus_common::level::Level;
 
 use super::*;
-use crate::protocol::status::Condition;
+use crate::protocol::status::{Condition, FailingRecords};
 
 const LEVEL: Level = Level(7);
 
@@ -81,6 +81,7 @@ fn each_kind_has_a_cause_that_gives_no_other_problem() {
         (Kind::BucketUnusable, Degraded, with_report(|it| it.tiering_problem = Some("it is gone".into()))),
         (Kind::OffloadFailing, Degraded, fails(RequestKind::Offload)),
         (Kind::DeliveryFailing, Degraded, fails(RequestKind::Deliver)),
+        (Kind::RecordsFailing, Degraded, with_report(|it| it.failing_records.push(FailingRecords::default()))),
         (Kind::JobFailing, Degraded, fails(JobKind::Sweep.into())),
         (Kind::TransactionStalled, Degraded, with_report(|it| it.stalled_ms = 20 * 60_000)),
         (Kind::PartitionsUnderReplicated, Degraded, with_partitions(|it| it.add(Condition::UnderReplicated, name))),
