@@ -12,6 +12,10 @@ const SETTING: &str = "data-dir";
 const AUTO: &str = "auto";
 /// Takes precedence over the user's directory, if a node has used it.
 const IN_WORKING_DIRECTORY: &str = "data";
+/// The folders of a data directory, each of which may be on a volume of its own.
+const FOLDERS: [&str; 2] = ["segments", "metadata"];
+/// The types in `/etc/fstab` that bring no files when they are mounted.
+const WITHOUT_RECORDS: [&str; 4] = ["swap", "tmpfs", "ramfs", "ignore"];
 
 /// Replaces `auto` with a path. Creates nothing.
 ///
@@ -61,19 +65,30 @@ pub(crate) fn check(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns a mount point above or inside `dir` that the table `expected` lists and the table `mounted` does not.
+/// Returns a mount point that the table `expected` lists and the table `mounted` does not, if its volume would hold
+/// files of `dir`.
 fn missing_mount(dir: &Path, expected: &str, mounted: &str) -> Option<PathBuf> {
-    // A process in a chroot may not see the mount of its root.
-    let concerns_dir = |point: &PathBuf| point.parent().is_some() && (dir.starts_with(point) || point.starts_with(dir));
-    let mut points = mount_points(expected).map(|point| without_links(&point)).filter(concerns_dir);
-    points.find(|point| mount_points(mounted).all(|other| other != *point))
+    let mounted: Vec<PathBuf> = entries(mounted).map(|(point, _)| point).collect();
+    let would_hold = |point: &Path, folder: &Path| {
+        let is_mounted = mounted.iter().any(|other| other.starts_with(point) && folder.starts_with(other));
+        folder.starts_with(point) && !is_mounted
+    };
+    entries(expected)
+        // A process in a chroot may not see the mount of its root.
+        .filter(|(point, kind)| point.parent().is_some() && !WITHOUT_RECORDS.contains(kind))
+        // Resolving the path of a mounted volume would hang if its server is down.
+        .filter(|(point, _)| !mounted.contains(point))
+        .map(|(point, _)| without_links(&point))
+        .find(|point| FOLDERS.iter().any(|folder| would_hold(point, &dir.join(folder))))
 }
 
-/// Returns the mount points of a table in the format of fstab(5).
-fn mount_points(table: &str) -> impl Iterator<Item = PathBuf> {
-    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let points = entries.filter_map(|line| line.split_whitespace().nth(1));
-    points.filter(|point| point.starts_with('/')).map(|point| point.replace("\\040", " ").into())
+/// Returns the mount points and file system types of a table in the format of fstab(5).
+fn entries(table: &str) -> impl Iterator<Item = (PathBuf, &str)> {
+    table.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| {
+        let mut fields = line.split_whitespace();
+        let point = fields.nth(1).filter(|point| point.starts_with('/'))?;
+        Some((PathBuf::from(point.replace("\\040", " ")), fields.next().unwrap_or_default()))
+    })
 }
 
 /// Returns the absolute path, with the symbolic links resolved in the part that exists.
@@ -103,10 +118,22 @@ mod tests {
     fn a_volume_is_missing_if_it_is_listed_for_the_directory_and_not_mounted() {
         let expected = "/dev/a / ext4\n# /dev/b /no-such/old xfs\n/dev/c /no-such/my\\040disk/ xfs\n/dev/d none swap\n";
         let missing = |dir: &str, mounted| missing_mount(Path::new(dir), expected, mounted);
-        for dir in ["/no-such/my disk", "/no-such/my disk/walrus", "/no-such"] {
+        for dir in ["/no-such/my disk", "/no-such/my disk/walrus"] {
             assert_eq!(missing(dir, ""), Some("/no-such/my disk".into()), "{dir}");
             assert_eq!(missing(dir, "/dev/c /no-such/my\\040disk xfs rw 0 0\n"), None, "{dir}");
         }
         assert_eq!([missing("/no-such/old", ""), missing("/no-such/my disk2", "")], [None, None]);
+    }
+
+    #[test]
+    fn only_a_volume_that_would_hold_the_files_is_missed() {
+        let missing = |expected: &str, mounted: &str| missing_mount(Path::new("/no-such/walrus"), expected, mounted);
+        assert_eq!(missing("/dev/a /no-such/walrus/segments xfs", ""), Some("/no-such/walrus/segments".into()));
+        assert_eq!(missing("/dev/a /no-such xfs noauto", "/dev/b / xfs"), Some("/no-such".into()));
+        assert_eq!(missing("/dev/a /no-such xfs", "/dev/b /no-such/other xfs"), Some("/no-such".into()));
+
+        assert_eq!(missing("/dev/a /no-such xfs", "/dev/b /no-such/walrus xfs"), None);
+        assert_eq!(missing("/dev/cdrom /no-such/walrus/cdrom iso9660 noauto", ""), None);
+        assert_eq!(missing("tmpfs /no-such tmpfs defaults", ""), None);
     }
 }
