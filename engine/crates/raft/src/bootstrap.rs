@@ -44,7 +44,7 @@ use crate::controller::{failure_detector, membership, voters};
 use crate::delays::DelayTable;
 use crate::delays::disk_test::DiskTest;
 use crate::exclusion::{self, Links, probes};
-use crate::files::Files;
+use crate::files::{Files, has_been_replaced};
 use crate::identity::{Identity, Origin};
 use crate::incarnations::Incarnations;
 use crate::lease::granter::{self, Granter};
@@ -216,12 +216,14 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
         Origin::Founding => Arrival::Founded,
         Origin::Founder => Arrival::ResumedAsFounder,
         Origin::Joined if files.identity.is_none() && setup.member.is_some() => Arrival::RejoinedWithRecords,
+        // The process that rejoined may have ended before it had looked for lost records in the files.
+        Origin::Joined if has_been_replaced(&setup.dir, identity.generation) => Arrival::RejoinedWithRecords,
         Origin::Joined | Origin::Survivor => Arrival::Other,
     };
     // A random port may have been that of another cluster's node a moment ago.
     let believes_strangers = setup.tls.is_none() && setup.address_is_known;
     let conflicts = Conflicts::new(arrival, foreign, believes_strangers);
-    let incarnations = Incarnations::begin(&setup.dir, identity.member(), setup.stamp, incarnation_id)?;
+    let member = identity.member();
 
     let (raft_node, queue) = start_raft(&setup, files, identity, peers, info).await?;
     // Check the mode here. Raft has applied the committed entries of its log, so the state shows whether secure mode is
@@ -230,6 +232,10 @@ async fn start(mut setup: Setup, files: Files, accepting: &mut JoinSet<()>) -> R
     if is_alone && !is_sole_member(&raft_node).await? {
         return Err(MetadataError::NoListener(setup.peer_address));
     }
+
+    // This is the last step that can fail. The next start inherits the stamp of a failed one, so if that start is an
+    // older release's, a list with this stamp would stay valid without its incarnation.
+    let incarnations = Incarnations::begin(&setup.dir, member, setup.stamp, incarnation_id)?;
 
     spawn_tasks(&raft_node, queue, incoming, configured, DiskTest::new(setup.dir.join("disk-test")));
     tokio::spawn(membership::register(Arc::clone(&raft_node), incarnations, conflicts.clone()));

@@ -50,7 +50,7 @@ impl Conflicts {
 }
 
 impl Metadata {
-    /// Returns true if this process has joined under a new generation, with the records of an earlier one. The cluster
+    /// Returns true if this node has joined under a new generation, with the records of an earlier one. The cluster
     /// may have gone on without them.
     pub fn has_rejoined_with_records(&self) -> bool {
         self.conflicts.arrival == Arrival::RejoinedWithRecords

@@ -78,6 +78,11 @@ fn aside(dir: &Path, generation: u64) -> PathBuf {
     dir.with_extension(format!("replaced-{generation}"))
 }
 
+/// Returns true if the metadata of a generation before this one has been set aside, and is still there.
+pub(crate) fn has_been_replaced(dir: &Path, generation: u64) -> bool {
+    (0..generation).any(|earlier| aside(dir, earlier).exists())
+}
+
 /// Moves the metadata aside if the cluster has given the node id to a later generation. The vote and the log belong to
 /// a Raft id that never counts again, so the node rejoins under a new one (`tla/Membership.tla`). Its records stay.
 fn set_aside_if_replaced(setup: &Setup) -> Result<(), MetadataError> {
@@ -95,4 +100,18 @@ fn set_aside_if_replaced(setup: &Setup) -> Result<(), MetadataError> {
     moved.map_err(|error| MetadataError::io("move the metadata to", &aside, error))?;
     tracing::warn!(path = %aside.display(), "moved the outdated metadata aside; rejoining with the local records");
     Ok(())
+}
+
+#[cfg(all(test, not(feature = "sim")))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rejoin_is_remembered_while_the_replaced_metadata_exists() {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let dir = root.path().join("metadata");
+        assert!(!has_been_replaced(&dir, 2));
+        fs::create_dir(root.path().join("metadata.replaced-0")).expect("the directory is writable");
+        assert!(has_been_replaced(&dir, 2));
+    }
 }

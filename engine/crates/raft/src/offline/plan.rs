@@ -34,7 +34,7 @@ pub enum PlanError {
     NotKept(NodeId),
     #[error(
         "this node has newer metadata than the plan; make a new plan here for all nodes or, if the new cluster has \
-         already started, join it with an empty directory"
+         already started, move this directory aside and join it"
     )]
     Outdated,
     #[error("this node has already adopted the plan; start it as usual")]
