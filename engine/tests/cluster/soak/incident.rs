@@ -28,7 +28,15 @@ pub fn inject(incident: &Incident, cluster: &mut Cluster, network: &Network) {
             // Release the disks first, because a process that is blocked on a disk cannot exit.
             drop(bad_disks);
             network.heal();
-            hits.iter().for_each(|hit| end(*hit, cluster));
+            // If another node has lost power too, the cluster may wait for the lost disk until an operator acts.
+            let (given_up, others): (Vec<NodeFault>, Vec<NodeFault>) =
+                hits.iter().partition(|hit| hit.fault == Fault::DiskLost && incident.lossy() > 1);
+            for hit in others {
+                end(hit, cluster);
+            }
+            for hit in given_up {
+                cluster.give_up_disk(hit.node);
+            }
         }
     }
 }
