@@ -8,8 +8,9 @@
 //! partition to the oldest and from the newest segment to the oldest, so nothing that is written gets ahead of it. Its
 //! position outlasts a restart. No time is stored, so a clock that was wrong cannot postpone a pass.
 //!
-//! The scrubber takes no lock and writes to no segment. A file that is deleted, replaced or reused while it reads can
-//! only cause a report to the repair job, which examines the file again under its lock.
+//! The scrubber takes no lock, and writes only a damaged batch that the page cache still has intact. A file that is
+//! deleted, replaced or reused while it reads can only cause a report to the repair job, which examines the file again
+//! under its lock.
 
 use std::fs;
 use std::path::PathBuf;

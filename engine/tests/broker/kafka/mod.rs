@@ -17,7 +17,7 @@ pub mod leaders;
 mod limits;
 mod listeners;
 mod many_topics;
-mod offsets;
+pub mod offsets;
 mod produce;
 mod producers;
 mod racks;

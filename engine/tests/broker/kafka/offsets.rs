@@ -8,7 +8,7 @@ use walrus_testkit::frames::{batch, name, with_max_timestamp};
 use super::client::Client;
 use crate::support::TestBroker;
 
-fn find(client: &mut Client, time: i64) -> (i64, i64) {
+pub fn find(client: &mut Client, time: i64) -> (i64, i64) {
     let partition = ListOffsetsPartition::default().with_timestamp(time);
     let topic = ListOffsetsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
     let found = client.call(&ListOffsetsRequest::default().with_topics(vec![topic]), 7);

@@ -11,6 +11,7 @@ use walrus_testkit::process::{Broker, segment_files};
 use walrus_testkit::text::{RawClient, parse_fetched};
 
 use crate::kafka::client::Client as KafkaClient;
+use crate::kafka::offsets::find;
 use crate::support::TestBroker;
 
 const CORRUPT_MESSAGE: i16 = 2;
@@ -127,6 +128,26 @@ fn the_end_of_a_partition_is_behind_its_lost_last_segment() {
 
     wait_until_stopped(&mut broker.client(), "FETCH t 2 100");
     assert_eq!(KafkaClient::connect(&broker).fetch("t", 0, 0).high_watermark, 4, "a backup would end before the loss");
+}
+
+#[test]
+fn a_reader_that_starts_at_a_time_passes_lost_records_only_once_the_loss_is_accepted() {
+    let mut broker = TestBroker::start();
+    let mut client = broker.client();
+    assert_eq!(client.call("REGISTER t segment_entries=2"), "OK");
+    (0..4).for_each(|_| assert_eq!(client.call("PUT t x"), "OK"));
+    eventually("both segments are sealed", || client.json("STATE t")["current_segment"] == 3);
+    broker.stop();
+    std::fs::remove_file(&segment_files(broker.dir.path())[0]).expect("removable");
+    broker.restart();
+    wait_until_stopped(&mut broker.client(), "FETCH t 0 100");
+
+    let mut consumer = KafkaClient::connect(&broker);
+    let (start, _) = find(&mut consumer, 0);
+    assert_eq!(consumer.fetch("t", start, 0).error_code, CORRUPT_MESSAGE);
+    assert_eq!(find(&mut consumer, i64::MAX), (-1, -1), "a loss before the last record changes no later search");
+    assert_eq!(broker.client().json("CLUSTER accept-loss"), json!(["t"]));
+    assert_eq!(find(&mut consumer, 0).0, 2);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use std::collections::BinaryHeap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use walrus_common::counts::records_between;
 use walrus_common::platform::exec;
 use walrus_common::records::kafka;
 use walrus_common::types::{Offset, SegmentUid};
@@ -136,6 +137,7 @@ pub struct Search<'a> {
     log: &'a Arc<Log>,
     partition: &'a Partition,
     times: RangeInclusive<i64>,
+    high_watermark: Offset,
     candidates: BinaryHeap<Candidate>,
     /// The manifest for [`Kind::Evicted`].
     evicted: Option<Offloaded>,
@@ -155,7 +157,8 @@ impl<'a> Search<'a> {
     ) -> Self {
         let candidates = BinaryHeap::new();
         let permit = DecoderPermit::default();
-        let mut search = Search { log, partition, times, candidates, evicted: None, best: None, permit };
+        let mut search =
+            Search { log, partition, times, high_watermark, candidates, evicted: None, best: None, permit };
 
         log.context.metadata.view(|state| {
             let Some(info) = state.partition_by_id(partition.id) else { return };
@@ -228,8 +231,23 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the result of a complete search.
+    ///
+    /// Lost records just before the first match may have matched too. Until their loss is accepted, the result is their
+    /// last offset: a reader that starts there stops at the loss, and so does one that reads the rest of the gap up to it.
     pub fn found(&self) -> Option<Found> {
-        self.best
+        let time_ms = *self.times.start();
+        if time_ms != *self.times.end() {
+            return self.best;
+        }
+
+        let next = self.best.map_or(self.high_watermark, |(_, offset)| offset);
+        let last_lost = self.log.context.metadata.view(|state| {
+            let info = state.partition_by_id(self.partition.id).filter(|info| info.has_open_loss())?;
+            let end = info.lost.iter().rfind(|gap| gap.stops_readers() && gap.next <= next)?.next;
+            let is_adjacent = records_between(end..next, &info.lost, &info.holes) == 0;
+            (is_adjacent && end > info.log_start_offset).then(|| end - 1)
+        });
+        last_lost.map(|offset| (time_ms, offset)).or(self.best)
     }
 
     fn add(&mut self, offsets: Range<Offset>, max_ms: i64, kind: Kind) {
