@@ -129,6 +129,7 @@ impl Report {
             writeln!(out, "A segment that the plan does not list will be kept only in {file}")?;
         }
         writeln!(out, "Every partition may lack its latest records, and continues after a gap.")?;
+        writeln!(out, "Readers stop at each partition's gap until you run `walrus-cli cluster accept-loss`.")?;
         if self.stops_transactions {
             writeln!(out, "Transactions resume only after `walrus-cli cluster accept-transaction-loss`.")?;
         }

@@ -244,6 +244,7 @@ impl Report {
             writeln!(out, "Records of a segment that the metadata does not list will be kept only in {file}")?;
         }
         writeln!(out, "\nTopics, settings and committed offsets that changed without this node are missing too.")?;
+        writeln!(out, "Readers stop at each partition's gap until you run `walrus-cli cluster accept-loss`.")?;
         if self.stops_transactions {
             writeln!(out, "Transactions resume only after `walrus-cli cluster accept-transaction-loss`.")?;
         }

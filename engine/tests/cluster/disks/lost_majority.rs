@@ -101,6 +101,7 @@ fn the_runbook_restores_a_full_cluster_from_one_survivor() {
     assert!(runbook.next_step(&dir, "").with_code(0).stdout.contains("No damage"));
     let planned = runbook.next_step(&dir, "").with_code(0).stdout;
     assert!(planned.contains("t/0: keeps 25; may lack offsets from 25 on"), "{planned}");
+    assert!(planned.contains("walrus-cli cluster accept-loss"), "{planned}");
     assert!(!planned.contains("accept-transaction-loss"), "the cluster has had no transactions");
     assert!(tool(&["force-new-cluster"], &dir).with_code(1).stderr.contains("cancelled"));
     assert!(files == contents(&dir), "a file has changed without confirmation");
