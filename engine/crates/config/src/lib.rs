@@ -92,6 +92,9 @@ pub struct Config {
     /// Behave like a build without tiered storage. Only for tests, whose build has it.
     #[arg(long = "test-without-tiering", hide = true, help_heading = NODE)]
     pub hides_tiering: bool,
+    /// Report an empty disk to the cluster. Only for tests of the balancer, which spares a host's disk that is 80% full.
+    #[arg(long = "test-empty-disk", hide = true, help_heading = NODE)]
+    pub claims_empty_disk: bool,
     /// A line to print on stdout once the node accepts clients. Only for the image that replaces `apache/kafka`.
     #[arg(long, hide = true, value_name = "TEXT", help_heading = NODE)]
     pub ready_line: Option<String>,
@@ -372,6 +375,7 @@ impl Default for Config {
             log_filter: "info,openraft=off".into(),
             levels: Levels::SUPPORTED,
             hides_tiering: false,
+            claims_empty_disk: false,
             ready_line: None,
             listing: Listing::default(),
             client_host: "127.0.0.1".into(),

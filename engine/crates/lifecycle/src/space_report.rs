@@ -54,6 +54,10 @@ impl Job for SpaceReportJob {
 /// Measures this node's disk. Returns `None` if its file system reports no size.
 #[cfg_attr(feature = "sim", expect(clippy::unnecessary_wraps))]
 pub(crate) fn disk_space(log: &Log) -> Option<DiskSpace> {
+    if log.context().config.claims_empty_disk {
+        return Some(DiskSpace { total_bytes: 1 << 40, free_bytes: 1 << 40 });
+    }
+
     // The simulation keeps its files on a real file system, whose free space would make no two runs alike.
     #[cfg(feature = "sim")]
     let space = walrus_common::sim::pressure::space(log.context().config.node_id);

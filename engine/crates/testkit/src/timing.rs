@@ -20,6 +20,8 @@ pub const FAILOVER: &str = "--lease-timeout-ms=1s";
 pub const SLOW_FAILOVER: &str = "--lease-timeout-ms=10s";
 /// The flag for a test that needs the balancer of production.
 pub const BALANCER: &str = "--balance-delay-ms=20s";
+/// The flag for a test in which sealed segments must move, however full the host's disk is.
+pub const EMPTY_DISK: &str = "--test-empty-disk";
 
 /// Sets the defaults for a broker with these `flags`. They are variables, which every flag overrides.
 pub fn set_defaults(command: &mut Command, flags: &[impl AsRef<str>]) {

@@ -7,7 +7,7 @@ use serde_json::Value;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::frames::{alter_request, call};
-use walrus_testkit::timing::FAILOVER;
+use walrus_testkit::timing::{EMPTY_DISK, FAILOVER};
 
 use crate::support::kafka_client::{KafkaClient, configure, connect};
 use crate::support::load::Load;
@@ -68,7 +68,7 @@ fn leaders_even_out_after_a_restart_and_a_join_without_failing_a_request() {
 #[test]
 #[ignore = "long"]
 fn a_new_node_receives_its_share_of_the_sealed_segments() {
-    let cluster = three_of_four(&FAST);
+    let cluster = three_of_four(&[FAST[0], FAST[1], EMPTY_DISK]);
     // With one replica, a move that dropped the old replica too early would lose records.
     cluster.register("single", &["replicas=1", "segment_entries=100"]);
     let single = Load::put_to_each(cluster.addresses()[..3].to_vec(), vec!["single".into()]);

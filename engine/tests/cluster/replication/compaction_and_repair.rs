@@ -9,7 +9,7 @@ use walrus_common::platform::clock::now_ms;
 use walrus_testkit::cluster::Cluster;
 use walrus_testkit::eventually;
 use walrus_testkit::keyed::keyed_batch;
-use walrus_testkit::timing::FAILOVER;
+use walrus_testkit::timing::{EMPTY_DISK, FAILOVER};
 
 use super::settings::set;
 use crate::support::kafka_client::KafkaClient;
@@ -17,8 +17,9 @@ use crate::support::kafka_client::KafkaClient;
 const VALUE_BYTES: usize = 100_000;
 /// Number of keys that almost fill a segment. Copying it takes three seconds.
 const KEYS: u64 = 30;
-const FLAGS: [&str; 9] = [
+const FLAGS: [&str; 10] = [
     FAILOVER,
+    EMPTY_DISK,
     "--monitor-check-ms",
     "50",
     "--repair-bytes-per-second",

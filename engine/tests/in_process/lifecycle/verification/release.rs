@@ -60,7 +60,7 @@ fn a_leaving_node_keeps_a_segment_while_another_copy_stays_damaged_and_a_problem
 #[test]
 #[ignore = "slow"]
 fn balancing_repairs_the_copy_that_stays_before_it_deletes_another() {
-    let config = |dir: &Path| Config { balance_delay_ms: 100, ..config_in(dir) };
+    let config = |dir: &Path| Config { balance_delay_ms: 100, claims_empty_disk: true, ..config_in(dir) };
     let mut cluster = Cluster::start(config, 2, &[1, 2]);
     // The new node fetches from the first replica, so the copy itself does not find this damage.
     for segment in cluster.info().segments.iter().filter(|segment| segment.is_sealed()) {
