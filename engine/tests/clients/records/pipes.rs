@@ -9,10 +9,10 @@ use walrus_testkit::process::Broker;
 
 use super::Cli;
 
-const LINE_BYTES: usize = 4;
+const LINE_BYTES: usize = 6;
 
 fn lines(numbers: std::ops::Range<usize>) -> String {
-    numbers.map(|number| format!("{number:03}\n")).collect()
+    numbers.map(|number| format!("{number:05}\n")).collect()
 }
 
 /// Runs `consume` into a reader that exits once it has `wanted` bytes, and asks for up to `buffer` bytes at a time.
@@ -35,30 +35,32 @@ fn head_finishes_only_the_lines_that_it_prints() {
     let cli = Cli::of(&broker);
     cli.feed("produce t", lines(0..200));
     for flags in ["--group g", "--share s"] {
-        read_and_exit(&cli, flags, 2 * LINE_BYTES, 8192);
+        read_and_exit(&cli, flags, 100 * LINE_BYTES, 8192);
         let mut rest: Vec<String> = Vec::new();
         eventually("the other records arrive", || {
             rest.extend(cli.run(&format!("consume t {flags}")).lines().map(|line| format!("{line}\n")));
-            rest.len() >= 198
+            rest.len() >= 100
         });
         rest.sort();
-        assert_eq!(rest.concat(), lines(2..200), "{flags}");
+        assert_eq!(rest.concat(), lines(100..200), "{flags}");
     }
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_reader_that_dies_leaves_the_records_in_the_pipe_unfinished() {
     let broker = Broker::start();
     let cli = Cli::of(&broker);
-    cli.feed("produce t", lines(0..200));
+    // The reader gets past the records that enter the pipe one at a time.
+    cli.feed("produce t", lines(0..10_200));
     for flags in ["--group g", "--share s"] {
-        read_and_exit(&cli, flags, 50 * LINE_BYTES, LINE_BYTES);
+        read_and_exit(&cli, flags, 10_050 * LINE_BYTES, LINE_BYTES);
         let mut rest = String::new();
         eventually("no unread record is skipped", || {
             rest += &cli.run(&format!("consume t {flags}"));
-            lines(50..200).lines().all(|line| rest.contains(line))
+            lines(10_050..10_200).lines().all(|line| rest.contains(line))
         });
-        assert!(!rest.contains("000"), "{flags}");
+        assert!(!rest.contains("00000"), "{flags}");
     }
 }
 

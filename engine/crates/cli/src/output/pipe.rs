@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 
 use super::is_stdout_closed;
 
-/// Number of records that go into the pipe one at a time. Each costs a switch to the reader's process and back.
-const SINGLE_RECORDS: u64 = 32;
+/// Number of records that go into the pipe one at a time. Each costs a switch to the reader's process and back, which
+/// adds up to less than a second on an idle machine.
+const SINGLE_RECORDS: u64 = 10_000;
 const PAUSE_MIN: Duration = Duration::from_micros(20);
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
