@@ -60,7 +60,7 @@ pub(crate) fn check(config: &Config) -> Result<(), String> {
             point.display()
         ));
     }
-    let source = config.listing.settings().iter().find(|it| it.name() == SETTING).map(|it| it.source());
+    let source = config.listing.settings().iter().find(|it| it.name() == SETTING).map(walrus_config::Listed::source);
     tracing::info!(path = %dir.display(), source, is_new, "data directory");
     Ok(())
 }

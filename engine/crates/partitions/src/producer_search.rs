@@ -4,8 +4,8 @@
 //! [replay](crate::producer_replay) began. A retry of their batches would be stored again.
 //!
 //! A retry has the timestamps of its original. So only a batch that is [as old](Forgotten) as the forgotten ones is
-//! searched for, and only in the segments whose records reach its time. A new producer's batches are newer, and cost
-//! nothing.
+//! searched for, and only in the segments whose records reach its time. A new producer's batches are usually newer,
+//! and cost nothing.
 //!
 //! *Invariant:* a search reports only a batch that is in the log. It can miss one: it is bounded, and passes over what
 //! it cannot read, because a stopped node must not block every producer of old records.
@@ -29,16 +29,18 @@ const READS_MAX: usize = 8;
 
 /// Searches for the batch with this `sequence` and the latest timestamp `time_ms`, and tells the table the result.
 pub(crate) async fn search(log: &Arc<Log>, partition: &Arc<Partition>, sequence: ProducerSequence, time_ms: i64) {
-    // The table must not be reloaded meanwhile. That follows a truncation, which may remove the batch that is found.
-    let _loading = partition.loading_producers.lock().await;
-    let finding = async {
-        match in_summaries(log, partition, sequence, time_ms).await {
+    let searching = async {
+        // The table must not be reloaded meanwhile. That follows a truncation, which may remove the batch that is found.
+        let _loading = partition.loading_producers.lock().await;
+        let found = match in_summaries(log, partition, sequence, time_ms).await {
             Ok(found) => found,
             Err(Unlisted) => in_records(log, partition, sequence, time_ms).await,
-        }
+        };
+        partition.producers().record_search(sequence, found);
     };
-    let found = tokio::time::timeout(log.context.request_timeout(), finding).await;
-    partition.producers().record_search(sequence, found.ok().flatten());
+    if tokio::time::timeout(log.context.request_timeout(), searching).await.is_err() {
+        partition.producers().record_search(sequence, None);
+    }
 }
 
 /// The batch may be in a segment whose summary does not list its producers.

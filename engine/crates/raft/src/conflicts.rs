@@ -65,7 +65,7 @@ impl Metadata {
             member = self.claiming_member() => MetadataError::Claimed { path: path.clone(), member },
             member = peers.superseded() => MetadataError::Superseded { path: path.clone(), member },
             member = peers.displaced() => MetadataError::Replaced { member },
-            _ = self.conflicts.outdated.wait() => {
+            () = self.conflicts.outdated.wait() => {
                 MetadataError::Outdated { path: self.dir.parent().unwrap_or(&self.dir).to_owned() }
             }
         };

@@ -145,6 +145,7 @@ impl History {
 }
 
 /// A partition's segments and append state. The reconciler keeps them consistent with the metadata.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Chain {
     /// Never empty, and all but the last are sealed. A gap between two segments means that records were lost.
     pub segments: VecDeque<SegmentEntry>,

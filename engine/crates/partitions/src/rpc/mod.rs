@@ -184,7 +184,22 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
 
     let log = Arc::clone(log);
     let batches = batches.clone();
-    let answered = exec::spawn_blocking(move || match call {
+    let answered = exec::spawn_blocking(move || answer_blocking(&log, call, &batches));
+
+    match answered.await {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(error)) => failed(error.to_string()),
+        Err(_) => failed("the request was cancelled"),
+    }
+}
+
+/// Answers the requests that use the disk.
+fn answer_blocking(
+    log: &Arc<Log>,
+    call: ReplicaRequest,
+    batches: &Bytes,
+) -> Result<(ReplicaResponse, Bytes), BatchError> {
+    match call {
         ReplicaRequest::Follow { .. }
         | ReplicaRequest::Records { .. }
         | ReplicaRequest::ReadOn { .. }
@@ -208,29 +223,23 @@ async fn answer(log: &Arc<Log>, call: ReplicaRequest, batches: &Bytes) -> (Repli
             .health()
             .write_error()
             .map_or(Ok((ReplicaResponse::Pong, Bytes::new())), |error| Err(error.into())),
-        ReplicaRequest::Fence { segments } => fence(&log, &segments)
+        ReplicaRequest::Fence { segments } => fence(log, &segments)
             .map(|answers| (ReplicaResponse::Fenced(answers), Bytes::new()))
             .map_err(BatchError::from),
-        ReplicaRequest::Read { spec, from, max_bytes } => read(&log, spec, from, max_bytes).map_err(BatchError::from),
+        ReplicaRequest::Read { spec, from, max_bytes } => read(log, spec, from, max_bytes).map_err(BatchError::from),
         ReplicaRequest::ThrottledRead { spec, from, max_bytes } => {
-            let (response, bytes) = read(&log, spec, from, max_bytes)?;
+            let (response, bytes) = read(log, spec, from, max_bytes)?;
             log.send_throttle.charge(bytes.len());
             Ok((response, bytes))
         }
-        ReplicaRequest::WriteBatches { spec } => write_batches(&log, spec, &batches).map(|reply| (reply, Bytes::new())),
+        ReplicaRequest::WriteBatches { spec } => write_batches(log, spec, batches).map(|reply| (reply, Bytes::new())),
         ReplicaRequest::WriteOutput { spec, .. } => {
-            compaction::write(&log, spec.into(), &batches).map(|reply| (reply, Bytes::new()))
+            compaction::write(log, spec.into(), batches).map(|reply| (reply, Bytes::new()))
         }
         ReplicaRequest::NextIntact { spec, disk_id, from } => {
-            let next = on_disk(&log, &disk_id, || Ok(find(&log, spec.into())?.examine(from)?.next))?;
+            let next = on_disk(log, &disk_id, || Ok(find(log, spec.into())?.examine(from)?.next))?;
             Ok((ReplicaResponse::NextIntact(next), Bytes::new()))
         }
-    });
-
-    match answered.await {
-        Ok(Ok(reply)) => reply,
-        Ok(Err(error)) => failed(error.to_string()),
-        Err(_) => failed("the request was cancelled"),
     }
 }
 

@@ -204,5 +204,5 @@ pub(super) fn summary(changes: &[Change]) -> String {
 
 fn name_some<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
     let rest = if names.len() > NAMED_MAX { ", ..." } else { "" };
-    cell(&names.take(NAMED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ")).to_string() + rest
+    cell(&names.take(NAMED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ")) + rest
 }

@@ -10,6 +10,7 @@ use walrus_common::platform::net::has_peer_closed;
 use walrus_common::records::kafka::Producer;
 use walrus_context::error::{BrokerError, ErrorKind};
 
+use super::transactional::Transaction;
 use crate::connection::Close;
 use crate::kafka::connection::Connection;
 
@@ -19,12 +20,20 @@ impl Connection {
         if has_peer_closed(self.channel.stream.socket()) { Err(Close::Io) } else { Ok(()) }
     }
 
-    /// Fails if the client has closed this connection, or if `producer` has written on a newer one.
-    pub(super) fn check_not_abandoned(&mut self, transactional_id: &str, producer: Producer) -> Result<(), Close> {
+    /// Fails in transaction version 1 if the client has closed this connection, or if `producer` has written on a newer
+    /// one. Call this after each verification, because the client may give up while that waits.
+    pub(super) fn check_not_abandoned(
+        &mut self,
+        transaction: &Transaction<'_>,
+        producer: Producer,
+    ) -> Result<(), Close> {
+        if transaction.is_version_2() {
+            return Ok(());
+        }
         self.check_not_closed()?;
 
         let connections = &self.channel.broker.context.connections;
-        if connections.claim(&mut self.writer, self.number, transactional_id, producer) {
+        if connections.claim(&mut self.writer, self.number, transaction.id(), producer) {
             return Ok(());
         }
         let text = "a transactional write arrived on a connection that its producer has replaced; it may be delayed";

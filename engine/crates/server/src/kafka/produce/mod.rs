@@ -38,7 +38,6 @@ use self::partition_append::PartitionAppend;
 use self::record_errors::{RECORD_ERRORS_MAX, RECORD_ERRORS_VERSION};
 use self::redirect::Redirect;
 use self::transactional::Transaction;
-use super::apis::Api;
 use super::authorize::Guarded;
 use super::connection::Connection;
 use super::errors::Code;
@@ -297,11 +296,8 @@ impl Connection {
         let log = Arc::clone(&self.channel.broker.log);
         let mut transaction = Transaction::new(&log, id, version);
         self.channel.send_while(Box::pin(transaction.verify_all(&log, batches))).await?;
-        // Check after the verification, because the client may give up while that waits.
-        if let Some(producer) = producer
-            && !Api::Produce.is_transaction_version_2(version)
-        {
-            self.check_not_abandoned(id, producer)?;
+        if let Some(producer) = producer {
+            self.check_not_abandoned(&transaction, producer)?;
         }
         Ok(Transactional::Yes { transaction, names })
     }

@@ -40,6 +40,10 @@ impl<'a> Transaction<'a> {
         self.id
     }
 
+    pub(super) fn is_version_2(&self) -> bool {
+        Api::Produce.is_transaction_version_2(self.version)
+    }
+
     /// Returns the transactional id in the form that partitions compare.
     pub(super) fn id_hash(&self) -> NameHash {
         self.id_hash
@@ -84,8 +88,7 @@ impl<'a> Transaction<'a> {
     /// Prepares the partitions, and verifies those in which the producer has no verified transaction.
     pub(super) async fn verify(&mut self, log: &Arc<Log>, producer: Producer, partitions: Vec<Arc<Partition>>) {
         let version = self.version;
-        let writer =
-            Writer { transactional_id: self.id, producer, adds: Api::Produce.is_transaction_version_2(version) };
+        let writer = Writer { transactional_id: self.id, producer, adds: self.is_version_2() };
         match transactions::verify_writes(log, writer, &partitions).await {
             Ok(results) => self.results.extend(
                 results.into_iter().map(|(id, result)| ((id, producer), result.map_err(|error| code(error, version)))),
