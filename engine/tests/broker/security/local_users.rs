@@ -1,9 +1,9 @@
 //! Which users of the machine a node without logins serves. Only root can open sockets for other users.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 use kafka_protocol::messages::{ApiVersionsRequest, DescribeQuorumRequest};
@@ -81,6 +81,45 @@ fn a_request_is_not_executed_for_root_because_its_sender_has_closed_the_socket()
     assert_eq!(ask_as(0, broker.address, "PUT t x"), "OK");
 }
 
+/// Sends a request to a stopped node, and closes the socket behind so many bytes that its FIN must wait for the node.
+/// Returns the user that the kernel then names for it.
+fn send_and_close(uid: u32, address: SocketAddr, request: &str) -> u32 {
+    let mut stream = connect_as(uid, address);
+    stream.write_all(&text::frame(request.as_bytes())).expect("is sent");
+    stream.set_nonblocking(true).expect("is set");
+    let filler = text::frame(b"PING").repeat(1000);
+    while stream.write_all(&filler).is_ok() {}
+    let ends = format!(":{:04X} 0100007F:{:04X} ", stream.local_addr().expect("is bound").port(), address.port());
+    drop(stream);
+    walrus_testkit::eventually("the closed socket is listed", || {
+        let sockets = std::fs::read_to_string("/proc/net/tcp").expect("is readable");
+        let fields: Vec<_> = sockets.lines().find(|line| line.contains(&ends))?.split_whitespace().collect();
+        // A child that another test has forked may still hold the socket, which then has an inode.
+        (fields[9] == "0").then(|| fields[7].parse().expect("a user"))
+    })
+}
+
+#[test]
+fn a_client_that_closes_at_once_is_served_by_its_user_where_the_kernel_names_it() {
+    if !is_privileged() {
+        return;
+    }
+    let broker = Broker::start();
+    broker.process.signal(libc::SIGSTOP);
+    let named = send_and_close(STRANGER, broker.address, "REGISTER refused");
+    send_and_close(0, broker.address, "REGISTER served");
+    broker.process.signal(libc::SIGCONT);
+
+    let exists = |topic| ask_as(0, broker.address, &format!("STATE {topic}")).starts_with('{');
+    broker.logged("refused a connection");
+    if named == STRANGER {
+        walrus_testkit::eventually("the request of root is executed", || exists("served").then_some(()));
+    } else {
+        println!("SKIPPED: this kernel does not name the owner of a closed socket");
+    }
+    assert!(!exists("refused"));
+}
+
 #[test]
 fn another_user_gets_only_the_health_checks_and_the_metrics() {
     if !is_privileged() {
@@ -146,6 +185,35 @@ fn the_members_of_the_nodes_group_are_served() {
     let served = [501, 502, 503, 500].map(|uid| ask_as(uid, broker.address, "PING") == "OK");
     assert_eq!(served, [true, true, false, false]);
     assert!(broker.logged("refused a connection").contains("usermod -aG 500"));
+}
+
+#[test]
+fn a_user_is_served_while_its_process_has_the_nodes_group_unless_that_is_the_group_of_root() {
+    if !is_privileged() {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut command = Command::new(binary());
+    command.gid(54_400);
+    let (broker, of_root) = (Broker::start_by(command, dir.path(), &[]), Broker::start());
+    let cases = [
+        (54_401, ["--regid=54400", "--clear-groups"], &broker, true),
+        (54_402, ["--regid=54402", "--groups=7,54400"], &broker, true),
+        (54_403, ["--regid=54403", "--groups=5440"], &broker, false),
+        (54_404, ["--egid=54400", "--clear-groups"], &broker, false),
+        (54_405, ["--regid=0", "--groups=0"], &of_root, false),
+    ];
+    for (uid, groups, broker, is_served) in cases {
+        let mut command = Command::new("setpriv");
+        command.arg(format!("--reuid={uid}")).args(groups).arg("cat").stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = command.spawn().expect("starts");
+        // The echo shows that it has its ids.
+        writeln!(process.stdin.as_ref().expect("is piped")).expect("is sent");
+        BufReader::new(process.stdout.as_mut().expect("is piped")).read_line(&mut String::new()).expect("is read");
+        assert_eq!(ask_as(uid, broker.address, "PING") == "OK", is_served, "{groups:?}");
+        process.wait().expect("ends with its input");
+        assert_ne!(ask_as(uid, broker.address, "PING"), "OK", "{groups:?}");
+    }
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Compares the owner of a client's socket with the user and the group of this process.
 //!
-//! The kernel names only the socket's user, and not the groups of the process that holds it. Membership therefore comes
-//! from the user database, as for `id NAME`.
+//! The kernel names only the socket's user, and not the groups of the process that holds it. So a user is a member if
+//! the user database says so, as for `id NAME`, or while one of that user's processes has the group.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io, ptr};
@@ -32,7 +33,7 @@ pub(super) struct Guard {
     /// See [`unmapped_id`].
     unmapped_uid: Option<u32>,
     unmapped_gid: Option<u32>,
-    /// Held while the user database is read, so that other users' connections occupy one blocking thread at most.
+    /// Held while a membership is looked up, so that other users' connections occupy one blocking thread at most.
     database: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -54,6 +55,8 @@ impl Guard {
         if sockets.owner_of_listener(listening).map_err(refused)? != Some(uid) {
             return Err(io::Error::other("the kernel does not find the node's own socket; load its module tcp_diag"));
         }
+        // Without the answer, only the closed sockets of root are refused in addition.
+        let _ = sockets.probe_closed_sockets(listening.ip(), uid);
 
         Ok(Guard {
             sockets: Mutex::new(sockets),
@@ -78,7 +81,9 @@ impl Guard {
         let turn = Arc::clone(&self.database).lock_owned().await;
         let lookup = exec::spawn_blocking(move || {
             let _turn = turn;
-            is_member(uid, gid)
+            let listed = is_member(uid, gid);
+            // A process keeps the group 0 if it is merely given another user, as by `docker run --user`.
+            if !matches!(listed, Ok(true)) && gid != 0 && has_process_in_group(uid, gid) { Ok(true) } else { listed }
         });
         match lookup.await.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into())) {
             Ok(true) => Ok(()),
@@ -141,4 +146,23 @@ fn is_member(uid: u32, gid: u32) -> io::Result<bool> {
     // Keep only the ids that were written. The zeros after them would stand for the group of root.
     groups.truncate(usize::try_from(count).ok().filter(|_| listed >= 0).unwrap_or(0));
     Ok(groups.contains(&gid))
+}
+
+/// Returns true if this process can see a running process of `uid` that has the group `gid`. May block.
+fn has_process_in_group(uid: u32, gid: u32) -> bool {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.metadata().is_ok_and(|it| it.uid() == uid))
+        .filter_map(|entry| fs::read(entry.path().join("status")).ok())
+        .any(|status| was_given_group(&String::from_utf8_lossy(&status), uid, gid))
+}
+
+/// Reads a process's `/proc/PID/status`. What a set-user-ID or set-group-ID program has does not count, because every
+/// user can start one.
+fn was_given_group(status: &str, uid: u32, gid: u32) -> bool {
+    let values = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().split_whitespace();
+    let (uid, gid) = (uid.to_string(), gid.to_string());
+    values("State:").next() != Some("Z")
+        && values("Uid:").eq([uid.as_str(); 4])
+        && values("Gid:").take(1).chain(values("Groups:")).any(|id| id == gid)
 }

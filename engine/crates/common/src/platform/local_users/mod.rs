@@ -34,8 +34,8 @@ pub enum Refusal {
     OtherUser { uid: u32, gid: u32 },
     #[error(
         "a node without logins serves only root and its own user and group, and cannot tell the user of a client that \
-         has closed its socket or is not on this machine; let the client wait for its first reply, or start the node \
-         with --insecure to serve everyone"
+         has closed its socket or is not on this machine, so its requests are discarded; let the client wait for its \
+         first reply, or start the node with --insecure to serve everyone"
     )]
     Closed,
     #[error(
@@ -67,7 +67,7 @@ impl LocalUsers {
     }
 
     /// Fails unless the other end of an accepted connection belongs to one of these users. Call it before waiting for
-    /// input, because a socket that the client has closed has no owner.
+    /// input, because a socket that the client has closed soon has no owner.
     #[allow(clippy::unused_async, reason = "it waits only on Linux")]
     pub async fn check(&self, socket: &TcpStream) -> Result<(), Refusal> {
         #[cfg(all(target_os = "linux", not(feature = "sim")))]

@@ -1,16 +1,19 @@
 //! Asks Linux who owns one TCP socket of this network namespace (`sock_diag(7)`). The kernel finds the socket in its
 //! hash table, and answers within the call that asks, so a lookup neither waits nor depends on the number of sockets.
 
-use std::io::{self, Read};
-use std::net::{IpAddr, SocketAddr};
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The index of `lo` in every network namespace. Naming it also finds a socket that is bound to that interface.
 const LOOPBACK_INTERFACE: u32 = 1;
 /// The size of `nlmsghdr` and `inet_diag_req_v2`.
 const REQUEST_BYTES: u32 = 72;
+/// Ends the probe where a firewall drops its connection.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 // Positions in a reply: `nlmsghdr`, and then an error number or `inet_diag_msg`.
 const TYPE_AT: usize = 4;
@@ -31,6 +34,9 @@ const LISTEN: u8 = 10;
 pub(super) struct SockDiag {
     socket: Socket,
     sequence: u32,
+    /// True if the kernel names the owner of a closed socket until its FIN is acknowledged. Older kernels report the
+    /// user 0 for all of them.
+    names_closed_sockets: bool,
 }
 
 impl SockDiag {
@@ -38,7 +44,29 @@ impl SockDiag {
         let protocol = Protocol::from(libc::NETLINK_SOCK_DIAG);
         let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::DGRAM, Some(protocol))?;
         socket.set_nonblocking(true)?;
-        Ok(SockDiag { socket, sequence: 0 })
+        Ok(SockDiag { socket, sequence: 0, names_closed_sockets: false })
+    }
+
+    /// Finds out whether the user 0 of a closed socket means root, by closing one of another user on `host`.
+    /// `uid` is the user of this process.
+    pub(super) fn probe_closed_sockets(&mut self, host: IpAddr, uid: u32) -> io::Result<()> {
+        let listener = TcpListener::bind((host, 0))?;
+        SockRef::from(&listener).set_recv_buffer_size(1)?;
+        let server = listener.local_addr()?;
+        let mut socket = TcpStream::connect_timeout(&server, PROBE_TIMEOUT)?;
+        let client = socket.local_addr()?;
+        let owner = uid.max(1);
+        if owner != uid {
+            std::os::unix::fs::fchown(&socket, Some(owner), None)?;
+        }
+
+        // Behind unread bytes, the FIN is not sent, so the socket stays in its state.
+        SockRef::from(&socket).set_send_buffer_size(1)?;
+        socket.set_nonblocking(true)?;
+        while socket.write_all(&[0; 4096]).is_ok() {}
+        drop(socket);
+        self.names_closed_sockets = self.owner(client, server, &[FIN_WAIT_1])? == Some(owner);
+        Ok(())
     }
 
     /// Returns the owner of the socket that listens at `address`.
@@ -46,7 +74,7 @@ impl SockDiag {
         self.owner(address, SocketAddr::new(address.ip(), 0), &[LISTEN])
     }
 
-    /// Returns the owner of the socket at `client` that is connected to `server`, or `None` if it has been closed.
+    /// Returns the owner of the socket at `client` that is connected to `server`, or `None` if it has lost its owner.
     pub(super) fn owner_of_client(&mut self, client: SocketAddr, server: SocketAddr) -> io::Result<Option<u32>> {
         // In any other state it is another user's socket that has taken the port since: one that is still connecting,
         // or a listener, which the kernel returns if no connection matches.
@@ -74,8 +102,8 @@ impl SockDiag {
         let [state] = field(reply, STATE_AT)?;
         let uid = u32::from_ne_bytes(field(reply, UID_AT)?);
         let inode = u32::from_ne_bytes(field(reply, INODE_AT)?);
-        // A closed socket lingers without an inode. The kernel may then report the user 0, which is not root.
-        let has_owner = inode != 0 || uid != 0;
+        // A closed socket lingers without an inode. Once its FIN is acknowledged, every kernel reports the user 0.
+        let has_owner = inode != 0 || uid != 0 || (self.names_closed_sockets && state == FIN_WAIT_1);
         Ok((has_owner && states.contains(&state)).then_some(uid))
     }
 }
@@ -117,10 +145,7 @@ fn octets(address: IpAddr) -> [u8; 16] {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Shutdown, TcpListener, TcpStream};
-    use std::time::Duration;
-
-    use socket2::SockRef;
+    use std::net::Shutdown;
 
     use super::*;
 
