@@ -169,19 +169,22 @@ fn json_output_is_one_value_per_command() {
 }
 
 #[test]
-fn an_idle_pipe_reconnects_after_the_broker_closes_its_connection() {
+fn an_idle_pipe_reconnects_to_the_same_partition() {
     let broker = Broker::start_with(&["--idle-timeout-ms", "500"]);
     let json = |arguments: &[&str]| -> Value {
         let run = cli(&broker, &[&["--json"], arguments].concat()).succeeded();
         serde_json::from_slice(&run.stdout).expect("one JSON value")
     };
-    cli(&broker, &["register", "logs"]).succeeded();
+    cli(&broker, &["register", "logs", "partitions=3"]).succeeded();
+    let ends = || {
+        ["logs/0", "logs/1", "logs/2"].map(|name| json(&["state", name])["next_offset"].as_u64().expect("an offset"))
+    };
     let mut command = command(&broker.address.to_string(), &["put", "logs", "-"]);
     let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("walrus-cli runs");
     let mut input = child.stdin.take().expect("a pipe");
     for line in 0..3 {
         writeln!(input, "{line}").expect("the write succeeds");
-        let is_stored = || json(&["state", "logs"])["next_offset"] == line + 1;
+        let is_stored = || ends().iter().sum::<u64>() == line + 1;
         // The one remaining connection is that of the metrics request.
         let is_closed = || json(&["metrics"])["walrus"]["connections"] == 1;
         eventually(&format!("line {line} is stored"), || is_stored() && is_closed());
@@ -189,6 +192,19 @@ fn an_idle_pipe_reconnects_after_the_broker_closes_its_connection() {
     drop(input);
     let run = Run::of(child.wait_with_output().expect("it ends")).succeeded();
     assert!(run.stderr.starts_with("OK 3 records in"), "{}", run.stderr);
+    assert!(ends().contains(&3), "{:?}", ends());
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn get_gives_back_a_record_that_it_cannot_print() {
+    let broker = Broker::start();
+    cli(&broker, &["register", "logs"]).succeeded();
+    cli(&broker, &["put", "logs", "x"]).succeeded();
+    let full = File::options().write(true).open("/dev/full").expect("it opens");
+    let run = command(&broker.address.to_string(), &["get", "logs"]).stdout(full).output().expect("it runs");
+    assert!(!run.status.success());
+    eventually("the record comes back", || cli(&broker, &["get", "logs"]).stdout == b"x\n");
 }
 
 #[test]
@@ -262,12 +278,12 @@ fn follow_prints_records_as_they_arrive() {
 }
 
 #[test]
-fn fetching_a_partitioned_topic_reports_which_partition_is_read() {
+fn fetching_a_partitioned_topic_needs_the_name_of_a_partition() {
     let broker = Broker::start();
     cli(&broker, &["register", "orders", "partitions=2"]).succeeded();
     for offset in ["0", "first", "last"] {
-        let run = cli(&broker, &["fetch", "orders", offset]).succeeded();
-        assert!(run.stderr.contains("reading partition orders/0"), "{offset}: {}", run.stderr);
+        let run = cli(&broker, &["fetch", "orders", offset]);
+        assert!(run.code != 0 && run.stderr.contains("orders/0 to orders/1"), "{offset}: {}", run.stderr);
     }
     assert_eq!(cli(&broker, &["fetch", "orders/1", "0"]).succeeded().stderr, "");
 }

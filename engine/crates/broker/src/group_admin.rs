@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
 use walrus_common::types::{Offset, PartitionId, SeekTo, split_partition};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_coordinators::groups::{Committed, GroupError, Positions};
@@ -13,7 +12,7 @@ use walrus_partitions::partition::Partition;
 use walrus_partitions::read::time_search::Search;
 
 use super::forward::messages::BrokerRequest;
-use super::{Broker, BrokerResponse, Origin, RETRY_INTERVAL, RequestOptions};
+use super::{Broker, BrokerResponse, Origin, RequestOptions};
 
 impl Broker {
     /// Handles `GROUPS`: returns the offset and lag of each group that reads the topic, with one row per partition.
@@ -58,22 +57,6 @@ impl Broker {
         })
     }
 
-    /// Returns a partition's log start offset and high watermark, waiting for a leader up to the request timeout. Only
-    /// the leader's values are reliable: to a node without a replica, the open segment looks empty.
-    async fn bounds_from_leader(&self, name: &str) -> Result<(Offset, Offset), BrokerError> {
-        let deadline = self.default_deadline();
-        loop {
-            let state = self.state_of(name, Origin::Client).await?;
-            if state.from_leader {
-                return Ok((state.first_offset, state.next_offset));
-            }
-            if Instant::now() >= deadline {
-                return Err(BrokerError::no_leader());
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }
-
     /// Handles `SEEK` for a Kafka consumer group. Returns false if no such group has committed offsets for the topic,
     /// in which case the request refers to a cursor.
     pub(crate) async fn seek_consumers(
@@ -92,17 +75,7 @@ impl Broker {
             return Ok(false);
         }
 
-        let (log_start_offset, high_watermark) = self.bounds_from_leader(name).await?;
-        let offset = match to {
-            SeekTo::First => log_start_offset,
-            SeekTo::Last => high_watermark,
-            SeekTo::Offset(offset) => Offset(offset),
-            SeekTo::Time(ms) => self.first_since(&partition, ms, high_watermark).await?.unwrap_or(high_watermark),
-        };
-        if !(log_start_offset..=high_watermark).contains(&offset) {
-            return Err(BrokerError::out_of_range(log_start_offset, high_watermark));
-        }
-
+        let offset = self.offset_of(&partition, to).await?;
         let set = BrokerRequest::SetPosition { topic: &internal.name, group, partition_id: partition.id, offset };
         self.handle(set, options).await.map(|_| true)
     }

@@ -14,6 +14,7 @@
 
 mod budgets;
 mod decommission;
+mod deliveries;
 mod fetch;
 pub mod forward;
 #[cfg(test)]
@@ -27,6 +28,7 @@ pub mod owner;
 mod partition_limit;
 pub mod partition_state;
 mod partitions;
+mod positions;
 pub mod reassign;
 mod replica_states;
 pub mod route_appends;
@@ -46,7 +48,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use walrus_common::platform::fd_limit;
-use walrus_common::types::{NodeId, Offset, split_partition};
+use walrus_common::types::{NodeId, Offset, SeekTo, split_partition};
 use walrus_context::Context;
 use walrus_context::access::quotas::QuotaUsage;
 use walrus_context::budget::turns::Turns;
@@ -59,10 +61,12 @@ use walrus_partitions::compaction::Cleaner;
 use walrus_partitions::cursors::get::CursorError;
 use walrus_partitions::cursors::{GroupStatus, NodeCursors, get};
 use walrus_partitions::partition::{Partition, Route};
+use walrus_partitions::read::last_stable::last_stable_offset;
 use walrus_partitions::read::{ReadRequest, Reader, Records};
 use walrus_partitions::{Log, cursors};
 
 pub use self::budgets::ConnectionMemory;
+pub use self::deliveries::Deliveries;
 pub use self::fetch::FetchReport;
 use self::forward::generations::Senders;
 use self::forward::messages::BrokerRequest;
@@ -74,6 +78,8 @@ pub use self::security::Security;
 
 /// Delay before a retry when there is no metadata change to wait for.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// How long `STATE` waits for the last stable offset.
+const STABLE_OFFSET_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that a node's connections share.
 pub struct Broker {
@@ -113,6 +119,8 @@ pub struct Broker {
     write_turn: AtomicUsize,
     /// A counter that selects the partition that a `GET` tries first.
     read_turn: AtomicUsize,
+    /// Held from reading a cursor's position until it has been moved back. Otherwise it could be moved forward again.
+    seeking_back: tokio::sync::Mutex<()>,
 }
 
 /// The sender of a request.
@@ -203,6 +211,7 @@ impl Broker {
             initialized: AtomicBool::new(false),
             write_turn: AtomicUsize::new(0),
             read_turn: AtomicUsize::new(0),
+            seeking_back: tokio::sync::Mutex::default(),
             log,
             context,
         }
@@ -259,6 +268,7 @@ impl Broker {
             BrokerRequest::Next { topic, .. }
             | BrokerRequest::Seek { topic, .. }
             | BrokerRequest::DeleteGroup { topic, .. }
+            | BrokerRequest::Redeliver { topic, .. }
             | BrokerRequest::Positions { topic, .. }
             | BrokerRequest::SetPosition { topic, .. } => self.handle_on_leader(&request, topic, options).await,
             BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms, format } => {
@@ -296,8 +306,7 @@ impl Broker {
     ) -> Result<BrokerResponse, BrokerError> {
         let deadline = options.leader_deadline.unwrap_or_else(|| self.default_deadline());
         // For `Next`, the leader may wait for its lease and then for the cursor to be stored, each up to the request
-        // timeout. Allow for both. If this node gave up earlier, the cursor could advance past a record that the client
-        // never receives.
+        // timeout. Allow for both. If this node gave up earlier, the leader would have to take the record back.
         let wait = match request {
             BrokerRequest::Next { .. } => 2 * self.context.request_timeout(),
             _ => Duration::ZERO,
@@ -344,7 +353,19 @@ impl Broker {
         reply_bytes_max: usize,
     ) -> Result<BrokerResponse, CursorError> {
         match *request {
-            BrokerRequest::Seek { group, to, .. } => get::seek(&self.cursors, partition, group, to).await?,
+            BrokerRequest::Seek { group, to, .. } => {
+                let offset = match to {
+                    SeekTo::First => None,
+                    SeekTo::Offset(offset) => Some(Offset(offset)),
+                    SeekTo::Last | SeekTo::Time(_) => Some(Box::pin(self.offset_of(partition, to)).await?),
+                };
+                get::seek(&self.cursors, partition, group, offset).await?;
+            }
+            BrokerRequest::Redeliver { partition_id, group, offsets, .. } => {
+                if partition_id == partition.id {
+                    self.redeliver_here(partition, group, offsets).await?;
+                }
+            }
             BrokerRequest::DeleteGroup { group, .. } => get::delete_group(&self.cursors, partition, group).await?,
             BrokerRequest::Next { group, .. } => {
                 let record = get::next(&self.cursors, partition, group, reply_bytes_max).await?;
@@ -389,6 +410,12 @@ impl Broker {
 
     /// Handles `STATE`: describes a partition as its leader sees it, or else as this node does.
     pub async fn state_of(&self, topic: &str, origin: Origin) -> Result<PartitionStatus, BrokerError> {
+        let partition = self.log.partition(topic).await?;
+        if partition.is_led_here() && partition.is_transactional() {
+            // A new leader may have to load indexes first. If they are unavailable, the description omits the offset.
+            let loading = Box::pin(last_stable_offset(&self.log, &partition));
+            let _ = tokio::time::timeout(STABLE_OFFSET_TIMEOUT, loading).await;
+        }
         self.describe(BrokerRequest::State { topic }, origin, |partition| partition_state::partition(self, partition))
             .await
     }

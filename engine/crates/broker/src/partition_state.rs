@@ -7,6 +7,7 @@ use walrus_common::collections::CollectOrdered;
 use walrus_common::types::{Epoch, NodeId, Offset, PartitionId, SegmentUid};
 use walrus_context::error::BrokerError;
 use walrus_metadata::state::{Loss, PartitionInfo, Phase, Replica, SegmentInfo, State, TopicConfig};
+use walrus_partitions::partition::transactions::try_last_stable_offset;
 use walrus_partitions::partition::{AppendState, Partition};
 
 use super::Broker;
@@ -38,6 +39,10 @@ pub struct PartitionStatus {
     pub first_offset: Offset,
     /// The high watermark. It is reliable only if `from_leader` is set.
     pub next_offset: Offset,
+    /// The first offset of the oldest open transaction, or else the high watermark. `None` unless the partition has had
+    /// a transaction and this node knows the offset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_stable_offset: Option<Offset>,
     /// Size of one replica of the segments on disk.
     pub bytes: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -106,6 +111,9 @@ pub(crate) fn partition(broker: &Broker, partition: &Partition) -> Result<Partit
         let leaders = |state: &State| state.partitions_of(name).map(|info| info.last().leader).collect();
         status.partition_leaders = Some(broker.context.metadata.view(leaders));
     }
+    if partition.is_transactional() && partition.is_led_here() {
+        status.last_stable_offset = try_last_stable_offset(partition).map(|stable| stable.min(status.next_offset));
+    }
     // Check this last, because leadership may have moved while the state was read.
     status.from_leader = broker.log.knows_high_watermark(partition);
     Ok(status)
@@ -140,6 +148,7 @@ fn describe(state: &State, partition: &Partition, info: &PartitionInfo) -> Parti
         write_quorum: last.write_quorum,
         first_offset: offsets.log_start_offset,
         next_offset: offsets.high_watermark,
+        last_stable_offset: None,
         bytes,
         remote: RemoteStatus::of(info),
         possible_loss: info.lost.clone(),

@@ -1,7 +1,7 @@
 //! Handles requests that address all partitions of a topic.
 //!
-//! A topic name without a partition index means partition 0 in requests from other nodes and in requests that use
-//! offsets. In all other requests it means every partition.
+//! A topic name without a partition index means partition 0 in requests from other nodes and in `STATE`. A client's
+//! request that uses offsets must name one of several partitions. In all other requests it means every partition.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use walrus_common::types::SeekTo;
+use walrus_common::types::{Offset, PartitionId, SeekTo};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_partitions::cursors::get;
+use walrus_partitions::partition::Partition;
 
 use super::forward::messages::BrokerRequest;
 use super::{Broker, BrokerResponse, RETRY_INTERVAL, RequestOptions};
@@ -31,16 +32,25 @@ impl Broker {
         Ok(Some(count).filter(|count| *count > 1 && !name.contains('/')))
     }
 
-    /// Returns a group's next record if it was read ahead. Never waits and does no I/O.
-    pub fn try_next(&self, topic: &str, group: &str, bytes_max: usize) -> Option<Bytes> {
+    /// Fails if `name` is a whole topic with several partitions, of which a reader by offset would see only the first.
+    pub async fn require_one_partition(&self, name: &str) -> Result<(), BrokerError> {
+        self.all_partitions(name).await?.map_or(Ok(()), |partitions| Err(several_partitions(name, partitions)))
+    }
+
+    /// Returns a group's next record and its place if it was read ahead. Never waits and does no I/O.
+    pub fn try_next(&self, topic: &str, group: &str, bytes_max: usize) -> Option<(PartitionId, Offset, Bytes)> {
+        let next_of = |partition: &Arc<Partition>| {
+            let (offset, record) = get::try_next(&self.cursors, partition, group, bytes_max)?;
+            Some((partition.id, offset, record))
+        };
         let first = self.log.partitions().get(topic)?;
         if first.partitions() == 1 || topic.contains('/') {
-            return get::try_next(&self.cursors, &first, group, bytes_max);
+            return next_of(&first);
         }
         // Do not advance the turn here: stay with a partition until its read-ahead records are used up.
         in_turn(self.read_turn.load(Ordering::Relaxed), first.partitions()).find_map(|number| {
             let partition = self.log.partitions().get(&format!("{topic}/{number}"))?;
-            get::try_next(&self.cursors, &partition, group, bytes_max)
+            next_of(&partition)
         })
     }
 
@@ -55,10 +65,7 @@ impl Broker {
         let options = RequestOptions { leader_deadline: Some(self.default_deadline()), ..options };
         match request {
             BrokerRequest::Next { topic, group } => self.next_of_any(topic, group, partitions, options).await,
-            BrokerRequest::Seek { topic, to: SeekTo::Offset(_), .. } => {
-                let text = format!("offsets are per partition; name one of {topic}/0 to {topic}/{}", partitions - 1);
-                Err(BrokerError::new(ErrorKind::BadRequest, text))
-            }
+            BrokerRequest::Seek { topic, to: SeekTo::Offset(_), .. } => Err(several_partitions(topic, partitions)),
             _ => {
                 let mut is_done = false;
                 let mut missing = None;
@@ -127,7 +134,7 @@ impl Broker {
                     self.read_turn.fetch_sub(1, Ordering::Relaxed);
                     return Ok(BrokerResponse::TooLarge { bytes });
                 }
-                // The cursor may have advanced past a record, so the client must see this error.
+                // A record may be on its way back to the cursor, so the topic does not count as drained.
                 Err(rejection) if rejection.kind == ErrorKind::Timeout => return Err(rejection),
                 Err(rejection) => rejected = Some(rejection),
                 response => return response,
@@ -135,6 +142,13 @@ impl Broker {
         }
         rejected.map_or(Ok(BrokerResponse::NoRecord), Err)
     }
+}
+
+fn several_partitions(topic: &str, partitions: u32) -> BrokerError {
+    let last = partitions - 1;
+    let text =
+        format!("offsets are per partition, and {topic} has {partitions}; name one of {topic}/0 to {topic}/{last}");
+    BrokerError::new(ErrorKind::BadRequest, text)
 }
 
 /// Returns all partition indices, starting at one that `turn` selects. Multiples of the golden ratio spread the start

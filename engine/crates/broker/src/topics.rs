@@ -423,6 +423,13 @@ pub async fn delete_by_id(broker: &Arc<Broker>, name: &str, id: PartitionId) -> 
     Ok(())
 }
 
+/// Waits until no node serves the records that this node has seen deleted. Call it before a deletion is acknowledged,
+/// and only once per request, because it takes a lease length while a node is down.
+pub async fn wait_until_unreadable(broker: &Arc<Broker>) {
+    let nodes = broker.context.metadata.view(|state| state.nodes.keys().copied().collect_ordered());
+    wait_until_all_applied(broker, nodes).await;
+}
+
 /// Calls [`wait_until_applied`] for all `nodes` at once, and returns those that did not confirm.
 async fn wait_until_all_applied(broker: &Arc<Broker>, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut waits = JoinSet::new();
@@ -461,7 +468,7 @@ pub async fn find_or_create(broker: &Broker, session: &Session, name: &str) -> R
     match broker.log.partition(name).await {
         Ok(_) => Ok(()),
         Err(rejection) if rejection.kind == ErrorKind::UnknownTopic && broker.context.config.auto_create => {
-            register_for(broker, session, name, TopicSettings::default()).await
+            register_for(broker, session, name.strip_suffix("/0").unwrap_or(name), TopicSettings::default()).await
         }
         Err(rejection) => Err(rejection),
     }

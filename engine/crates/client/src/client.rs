@@ -86,8 +86,8 @@ impl Client {
     /// `None` if there is no new record.
     ///
     /// # Errors
-    /// Those of [`Client::call`], with the code `UnknownTopic` or `Corrupt`. After `TimedOut`, `Closed`, `Io` or the
-    /// code `Timeout`, the cursor may have moved past a record that was not delivered.
+    /// Those of [`Client::call`], with the code `UnknownTopic` or `Corrupt`. If the reply is lost, a later call
+    /// returns its record.
     pub fn get(&mut self, topic: &str, group: Option<&str>) -> Result<Option<&[u8]>, ClientError> {
         let addr = self.config.addr.clone();
         match self.call(&Request::Get { topic, group })? {
@@ -145,8 +145,9 @@ impl Client {
     /// waits up to `wait` for new records.
     ///
     /// # Errors
-    /// Those of [`Client::call`], with the code `UnknownTopic`, `OffsetOutOfRange` if `offset` is outside the log, or
-    /// `Corrupt` if no replica of the records is intact.
+    /// Those of [`Client::call`], with the code `UnknownTopic`, `OffsetOutOfRange` if `offset` is outside the log,
+    /// `Corrupt` if no replica of the records is intact, or `BadRequest` if the topic has several partitions and `topic`
+    /// does not name one, as `orders/0` does.
     pub fn fetch(
         &mut self,
         topic: &str,
@@ -160,6 +161,29 @@ impl Client {
         match self.call(&request)? {
             Reply::Payload(payload) => Fetched::parse(payload).map_err(|error| ClientError::not_walrus(&addr, error)),
             _ => Err(unexpected(&addr, "FETCH")),
+        }
+    }
+
+    /// Returns the offset from which a reader gets only new records, and all of each open transaction.
+    ///
+    /// # Errors
+    /// Those of [`Client::fetch`].
+    pub fn last_offset(&mut self, topic: &str) -> Result<u64, ClientError> {
+        let addr = self.config.addr.clone();
+        let Reply::Payload(payload) = self.call(&Request::FetchLast { topic })? else {
+            return Err(unexpected(&addr, "FETCH"));
+        };
+        Fetched::parse(payload)
+            .map(|fetched| fetched.next_offset)
+            .map_err(|error| ClientError::not_walrus(&addr, error))
+    }
+
+    /// Breaks the connection as a crash would, so that the broker delivers the record again if the last call was a
+    /// [`Client::get`]. The next call reconnects.
+    pub fn abort(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            // If the system refuses, the connection closes in the usual way.
+            let _ = socket2::SockRef::from(connection.stream.socket()).set_linger(Some(Duration::ZERO));
         }
     }
 
@@ -374,6 +398,7 @@ pub(crate) fn check_names(request: &Request<'_>) -> Result<(), ClientError> {
         | Request::Groups { topic }
         | Request::Append { topic, .. }
         | Request::Fetch { topic, .. }
+        | Request::FetchLast { topic }
         | Request::Delete { topic } => (topic, None),
         Request::Metrics
         | Request::Topics

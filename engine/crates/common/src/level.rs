@@ -9,7 +9,7 @@
 //! |---|---|
 //! | 6 | 0.6.0 |
 //! | 7 | 0.7.0 |
-//! | 8 | Unreleased: [`Level::SYNCED_REUSE`], [`Level::SYNCED_TRANSACTIONS`], [`Level::VERIFIED_COPIES`] |
+//! | 8 | Unreleased: [`Level::SYNCED_REUSE`], [`Level::SYNCED_TRANSACTIONS`], [`Level::VERIFIED_COPIES`], [`Level::REDELIVERY`] |
 //!
 //! *Invariant:* stored data of every level from [`Level::FIRST`] on opens. A node never sends or writes less than its
 //! lowest supported level, and talks to no node that lacks that level. It therefore raises a cluster that it finds at a
@@ -34,6 +34,8 @@ impl Level {
     pub const EMPTY: Level = Level(1);
     /// The lowest level whose stored data opens.
     pub const FIRST: Level = Level(6);
+    /// A cursor delivers unread records again without repeating those between them.
+    pub const REDELIVERY: Level = Level(8);
     /// A node verifies its replica at another's request, and reports the job `scrub` by that name.
     pub const VERIFIED_COPIES: Level = Level(8);
     /// Synced segments reuse expired files, which needs store format 7.

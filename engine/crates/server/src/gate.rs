@@ -25,7 +25,6 @@
 //!
 //! These requests do not wait at the gate:
 //! - Writes. The partition leader checks its own lease, so stale metadata can misroute a write but not acknowledge it.
-//! - The text `FETCH`. Committed records never change, and a survivor without a majority must keep serving them.
 //! - `ApiVersions`, `PING`, `METRICS` and `TOPICS`, which describe this node. `TOPICS` marks its rows as stale.
 
 use walrus_context::Context;

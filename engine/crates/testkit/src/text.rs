@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::WAIT_TIMEOUT;
+use crate::{WAIT_TIMEOUT, eventually};
 
 /// A connection that sends and receives raw frames.
 pub struct RawClient {
@@ -47,6 +47,21 @@ impl RawClient {
 
     pub fn json(&mut self, body: &str) -> serde_json::Value {
         serde_json::from_str(&self.call(body)).expect("JSON")
+    }
+
+    /// Sends requests in one write, and waits until a reply can be read. Dropping the client then resets the connection.
+    pub fn send_without_reading(&mut self, requests: &[&str]) {
+        self.send_bytes(&requests.iter().flat_map(|request| frame(request.as_bytes())).collect::<Vec<_>>());
+        assert_eq!(self.stream.peek(&mut [0]).expect("a reply comes"), 1);
+    }
+
+    /// Waits for `count` records of the shared cursor, and asserts that it has no more.
+    pub fn get_all(&mut self, topic: &str, count: usize) -> Vec<String> {
+        let get = format!("GET {topic}");
+        let next = |_| eventually("a record is delivered", || self.call(&get).strip_prefix("OK ").map(str::to_owned));
+        let records = (0..count).map(next).collect();
+        assert_eq!(self.call(&get), "EMPTY", "after {records:?}");
+        records
     }
 
     /// Asserts that the broker has closed the connection.

@@ -20,7 +20,33 @@ fn partitions_are_added() {
     };
     assert_eq!((add(3), add(3), add(2)), (0, 37, 37), "INVALID_PARTITIONS");
     assert_eq!(broker.client().call("PUT t/2 x"), "OK");
+    for request in ["FETCH t 0 1", "FETCH t last"] {
+        let reply = broker.client().call(request);
+        assert!(reply.starts_with("ERR BadRequest") && reply.contains("t/0 to t/2"), "{request}: {reply}");
+    }
+    assert_eq!(broker.client().call("FETCH t/0 0 1"), "OK 0 0\n");
     assert_eq!(broker.client().call("REGISTER t partitions=3"), "OK");
+}
+
+#[test]
+fn a_cursor_does_not_deliver_deleted_records_that_it_has_read_ahead() {
+    let broker = TestBroker::start();
+    let (mut text, mut kafka) = (broker.client(), Client::connect(&broker));
+    text.call("REGISTER t");
+    let values = [vec!["deleted"; 2000], vec!["kept"; 2000]].concat();
+    kafka.produce("t", idempotent_batch(&values, (7, 0, 0)));
+    let partition = DeleteRecordsPartition::default().with_offset(2000);
+    let topic = DeleteRecordsTopic::default().with_name(name("t")).with_partitions(vec![partition]);
+    std::thread::scope(|scope| {
+        assert_eq!(text.call("GET t"), "OK deleted");
+        let deleting = scope.spawn(|| kafka.call(&DeleteRecordsRequest::default().with_topics(vec![topic]), 1));
+        // An idle cursor would drop what it has read ahead.
+        while !deleting.is_finished() {
+            text.call("GET t");
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+        assert_ne!(text.call("GET t"), "OK deleted");
+    });
 }
 
 #[test]

@@ -211,3 +211,45 @@ fn a_session_gets_the_records_of_an_open_transaction_once_it_reads_uncommitted()
     let next = client.call(&FetchRequest::default().with_session_id(first.session_id).with_session_epoch(1), 11);
     assert_eq!(records(&next.responses[0].partitions[0]).len(), 1);
 }
+
+#[test]
+fn a_reader_that_starts_at_the_end_gets_whole_transactions() {
+    for segment_entries in [2, 1000] {
+        let broker = start(segment_entries);
+        let (mut a, mut b, mut text) = (Producer::new(&broker, "a"), Producer::new(&broker, "b"), broker.client());
+        a.send(&["old"]).commit();
+        a.send(&["a debit"]);
+        b.send(&["b debit"]);
+        a.send(&["a credit"]).commit();
+        // The last stable offset is that of `b debit`, between the records of `a`.
+        let is_settled = |state: serde_json::Value| state["next_offset"] == 6;
+        eventually("the marker is written", || is_settled(text.json("STATE t")));
+
+        let positions = ["last", "time=99999999999999"];
+        for (group, to) in positions.iter().enumerate() {
+            assert_eq!(text.call(format!("SEEK t {group} {to}")), "OK");
+        }
+        b.send(&["b credit"]);
+        let fetched = text.call("FETCH t last");
+        b.commit();
+        for group in 0..positions.len() {
+            assert_eq!(text.get_all(&format!("t {group}"), 4), ["a debit", "b debit", "a credit", "b credit"]);
+        }
+        assert_eq!(fetched, "OK 2 0\n");
+    }
+}
+
+#[test]
+fn a_seek_to_a_time_within_a_transaction_goes_to_its_beginning() {
+    let broker = start(1000);
+    let (mut producer, mut text) = (Producer::new(&broker, "a"), broker.client());
+    text.call("PUT t old");
+    producer.send(&["debit"]);
+    std::thread::sleep(std::time::Duration::from_millis(5));
+    let time_ms = walrus_common::platform::clock::now_ms();
+    text.call("PUT t between");
+    producer.send(&["credit"]).commit();
+    eventually("the marker is written", || text.json("STATE t")["next_offset"] == 5);
+    assert_eq!(text.call(format!("SEEK t shared time={time_ms}")), "OK");
+    assert_eq!(text.get_all("t", 3), ["debit", "between", "credit"]);
+}

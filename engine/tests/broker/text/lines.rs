@@ -19,7 +19,7 @@ pub(super) fn pipe(broker: &TestBroker, input: impl AsRef<[u8]>) -> String {
 fn each_line_gets_a_line_in_order() {
     let broker = TestBroker::start();
     let input = "\nREGISTER t\r\nPUT t a b\r\n\r\nPUT t {\"é\":\"\\n\"}\nPING\nGET t\nFETCH t 0 9\nGET t\nGET t\n";
-    let json = "{\"é\":\"\\n\"}";
+    let json = r#"{"é":"\\n"}"#;
     assert_eq!(pipe(&broker, input), format!("OK\nOK\nOK\nOK\nOK a b\nOK 2 2\na b\n{json}\nOK {json}\nEMPTY\n"));
     let state = pipe(&broker, "STATE t\n");
     assert_eq!(state.lines().count(), 1);
@@ -81,4 +81,16 @@ fn the_body_of_an_http_request_is_never_executed() {
         assert!(output.starts_with("ERR ") && output.lines().count() == 1, "{output}");
     }
     assert_eq!(pipe(&broker, "PUT t GET / HTTP/1.1\nGET t\n"), "OK\nOK GET / HTTP/1.1\n", "a payload is not a request");
+}
+
+#[test]
+fn a_backslash_cannot_be_taken_for_an_escape() {
+    let broker = TestBroker::start();
+    let mut client = broker.client();
+    client.call("REGISTER t");
+    client.call("PUT t a\nb");
+    assert_eq!(pipe(&broker, "PUT t a\\nb\n"), "OK\n");
+    assert_eq!(client.fetch_all("t", 1), [(1, br"a\nb".to_vec())], "a request is taken literally");
+    let expected = [r"OK a\nb", r"OK a\\nb", "OK 2 2", r"a\nb", r"a\\nb"];
+    assert_eq!(pipe(&broker, "GET t\nGET t\nFETCH t 0 2\n").lines().collect::<Vec<_>>(), expected);
 }

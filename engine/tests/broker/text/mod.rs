@@ -9,3 +9,4 @@ mod lines;
 mod partitions;
 mod pipelining;
 mod queues;
+mod redelivery;

@@ -81,3 +81,21 @@ fn a_group_is_deleted_from_all_partitions() {
     assert!(client.call("DELETE-GROUP t g").starts_with("ERR BadRequest"), "the group is already deleted");
     assert_eq!(client.call("GET t g"), "OK x", "the group starts over");
 }
+
+#[test]
+fn pipelined_writes_keep_their_order_under_both_names_of_a_partition() {
+    let broker = TestBroker::start_with(|config| config.auto_create = true);
+    let mut client = broker.client();
+    client.call("REGISTER known");
+    for topic in ["known", "created", "created-by-line"] {
+        let names = ["/0", "", "", "/0", "", "/0"];
+        let puts: Vec<_> = (0..).zip(names).map(|(number, name)| format!("PUT {topic}{name} {number}")).collect();
+        if topic.ends_with("line") {
+            assert_eq!(super::lines::pipe(&broker, puts.join("\n") + "\n"), "OK\n".repeat(6));
+        } else {
+            client.send_without_reading(&puts.iter().map(String::as_str).collect::<Vec<_>>());
+            (0..6).for_each(|_| assert_eq!(client.receive_text(), "OK"));
+        }
+        assert_eq!(client.get_all(topic, 6), ["0", "1", "2", "3", "4", "5"], "{topic}");
+    }
+}

@@ -10,3 +10,4 @@ mod partition_limit;
 mod racks;
 mod reassignments;
 mod rotation;
+mod text_reads;

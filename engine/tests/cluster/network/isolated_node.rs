@@ -152,7 +152,7 @@ fn an_isolated_node_ends_an_established_connection_with_a_close_that_tcp_retrans
 }
 
 #[test]
-fn a_node_without_a_majority_serves_only_committed_records_and_its_own_status() {
+fn a_node_without_a_majority_serves_only_its_own_status() {
     let mut cluster = Cluster::start_with(3, &[FAILOVER]);
     cluster.register("t", &[]);
     let survivor = cluster.leader(1, "t");
@@ -175,14 +175,20 @@ fn a_node_without_a_majority_serves_only_committed_records_and_its_own_status() 
     assert_reset(&address, &kafka::DescribeConfigsRequest::default(), 2);
     assert_reset(&address, &kafka::DescribeLogDirsRequest::default(), 1);
 
-    let rejected =
-        ["PUT t x", "GET t", "SEEK t g first", "GROUPS t", "REGISTER t", "DELETE t", "FETCH t 1 1 1000 30000"];
+    let rejected = [
+        "PUT t x",
+        "GET t",
+        "SEEK t g first",
+        "GROUPS t",
+        "REGISTER t",
+        "DELETE t",
+        "FETCH t 0 1",
+        "FETCH t 1 1 1000 30000",
+    ];
     for request in rejected {
         let reply = String::from_utf8_lossy(client.call_raw(request.as_bytes()).expect("a reply")).into_owned();
         assert!(reply.starts_with("ERR NotReady"), "{request}: {reply}");
     }
-    let fetched = client.fetch("t", 0, 1, 1000, Duration::ZERO).expect("committed records stay readable");
-    assert_eq!(fetched.records.iter().next(), Some(&b"committed"[..]));
     let topics: Value = serde_json::from_str(client.topics().expect("TOPICS is answered")).expect("JSON");
     assert_eq!((&topics[0]["stale"], &topics[0]["leader_node"]), (&Value::Bool(true), &Value::Null));
     client.metrics().expect("METRICS is answered");

@@ -11,7 +11,7 @@ use walrus_testkit::timing::FAILOVER;
 use super::support::{AckLog, read_all, spawn, start};
 
 #[test]
-fn a_node_without_a_quorum_is_not_ready_but_serves_sealed_segments() {
+fn a_node_without_a_quorum_is_not_ready_and_serves_no_records() {
     let mut cluster = start(3, &[FAILOVER, "--max-segment-entries", "10"]);
     cluster.register("t", &[]);
     let mut ack_log = AckLog::default();
@@ -29,9 +29,8 @@ fn a_node_without_a_quorum_is_not_ready_but_serves_sealed_segments() {
     assert!(matches!(&rejected, ClientError::Rejected { code: ErrorCode::NotReady, .. }), "{rejected}");
     let metrics: serde_json::Value = serde_json::from_str(client.metrics().unwrap()).unwrap();
     assert_eq!(metrics["walrus"]["ready"], false);
-    let sealed = client.fetch("t", 0, 20, 1 << 20, Duration::ZERO).unwrap();
-    let sealed: Vec<&[u8]> = sealed.records.iter().collect();
-    assert!(!sealed.is_empty() && sealed == ack_log.acknowledged[..sealed.len()], "{} records", sealed.len());
+    let rejected = client.fetch("t", 0, 20, 1 << 20, Duration::ZERO).unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::NotReady), "the others may have deleted the records");
     // Waiting for a quorum must not block shutdown.
     cluster.node_mut(2).stop();
     for node in 1..=3 {

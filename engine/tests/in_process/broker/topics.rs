@@ -11,7 +11,7 @@ use crate::nodes::Running;
 #[test]
 fn register_does_not_trust_stale_metadata() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("temp dir"));
-    let nodes = Running::start_cluster(&dirs.each_ref().map(|dir| dir.path() as &Path));
+    let nodes = Running::start_failover_cluster(&dirs.each_ref().map(|dir| dir.path() as &Path));
     let one = || TopicSettings { replicas: Some(1), ..TopicSettings::default() };
     nodes[0].client().register("t", one()).expect("is registered");
     nodes[2].client().state("t").expect("node 3 knows the topic");

@@ -45,6 +45,15 @@ pub enum BrokerRequest<'a> {
     Next { topic: &'a str, group: &'a str },
     /// Sets a group's cursor.
     Seek { topic: &'a str, group: &'a str, to: SeekTo },
+    /// Makes a group deliver records again. Needs [`Level::REDELIVERY`](walrus_common::level::Level::REDELIVERY).
+    Redeliver {
+        topic: &'a str,
+        /// The request is ignored if the topic has been created again.
+        partition_id: PartitionId,
+        group: &'a str,
+        /// The ranges of offsets in ascending order, as a JSON list of their starts and exclusive ends.
+        offsets: &'a str,
+    },
     /// Deletes a group.
     DeleteGroup { topic: &'a str, group: &'a str },
     /// Returns records starting at an offset.
@@ -89,6 +98,7 @@ impl<'a> BrokerRequest<'a> {
         match self {
             BrokerRequest::Next { topic, .. }
             | BrokerRequest::Seek { topic, .. }
+            | BrokerRequest::Redeliver { topic, .. }
             | BrokerRequest::DeleteGroup { topic, .. }
             | BrokerRequest::Fetch { topic, .. }
             | BrokerRequest::State { topic }
@@ -106,6 +116,9 @@ impl<'a> BrokerRequest<'a> {
         match self {
             BrokerRequest::Next { group, .. } => BrokerRequest::Next { topic, group },
             BrokerRequest::Seek { group, to, .. } => BrokerRequest::Seek { topic, group, to },
+            BrokerRequest::Redeliver { partition_id, group, offsets, .. } => {
+                BrokerRequest::Redeliver { topic, partition_id, group, offsets }
+            }
             BrokerRequest::DeleteGroup { group, .. } => BrokerRequest::DeleteGroup { topic, group },
             BrokerRequest::Fetch { offset, max_records, max_bytes, wait_ms, format, .. } => {
                 BrokerRequest::Fetch { topic, offset, max_records, max_bytes, wait_ms, format }

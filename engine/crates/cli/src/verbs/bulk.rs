@@ -1,11 +1,13 @@
 //! Implements `put -` and `append -`, which pipeline one record per line of stdin.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
 use walrus_client::protocol::CLIENT_FRAME_BYTES_MAX;
 use walrus_client::protocol::{ErrorCode, Retry};
-use walrus_client::{ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig, RecordBatch};
+use walrus_client::{Client, ClientConfig, ClientError, Outcome, Pipeline, PipelineConfig, RecordBatch};
 
 use crate::output::{per_second, thousands};
 
@@ -63,7 +65,8 @@ impl BulkError {
 /// All lines of one read are acknowledged before the next read. Lines from a slow pipe are thus stored as they arrive,
 /// while a fast pipe still fills the pipeline.
 pub(crate) fn send_lines(config: &ClientConfig, verb: Verb, topic: &str, input: impl Read) -> Result<u64, BulkError> {
-    let mut upload = Upload::start(config, verb, topic)?;
+    let partition = choose_partition(config, topic).map_err(|source| BulkError::Client { stored: 0, source })?;
+    let mut upload = Upload::start(config, verb, &partition)?;
     let mut input = BufReader::with_capacity(READ_BYTES, input);
     let mut partial_line = Vec::new();
     loop {
@@ -111,6 +114,31 @@ pub(crate) fn send_lines(config: &ClientConfig, verb: Verb, topic: &str, input: 
     upload.drain()?;
     upload.progress.clear();
     Ok(upload.stored)
+}
+
+/// Returns the name of the partition that gets all lines. If the broker chose it, it would choose again for each
+/// connection, and the lines would lose their order.
+fn choose_partition(config: &ClientConfig, topic: &str) -> Result<String, ClientError> {
+    if topic.contains('/') {
+        return Ok(topic.to_owned());
+    }
+    let mut client = Client::with_config(config.clone())?;
+    let state: Value = match client.state(topic) {
+        Ok(json) => serde_json::from_str(json).unwrap_or_default(),
+        // Every topic has a partition 0. The first write creates the topic or reports the error.
+        Err(ClientError::Rejected { .. }) => Value::Null,
+        Err(error) => return Err(error),
+    };
+    let Some(leaders) = state["partition_leaders"].as_array() else { return Ok(format!("{topic}/0")) };
+
+    // Prefer a partition that this node leads, whose writes need no forwarding.
+    let metrics: Value = client.metrics().ok().and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
+    let mut numbers: Vec<usize> = (0..leaders.len()).collect();
+    if leaders.contains(&metrics["id"]) {
+        numbers.retain(|number| leaders[*number] == metrics["id"]);
+    }
+    let turn = RandomState::new().hash_one(topic) as usize;
+    Ok(format!("{topic}/{}", numbers[turn % numbers.len()]))
 }
 
 /// Returns true if reconnecting may succeed later. That includes resolution errors, because a container's name may not

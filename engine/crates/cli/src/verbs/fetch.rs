@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 use walrus_client::protocol::{ErrorCode, Retry, SeekTo};
 use walrus_client::{Reader, ReaderConfig};
 use walrus_metadata::state::Loss;
@@ -115,16 +115,15 @@ impl Session {
         let (state, offset) = match parse_offset(offset).ok_or_else(|| bad_offset(offset))? {
             // Ignore a failure here. The reader will fail too, with a better message.
             SeekTo::Offset(offset) => (self.state(topic).unwrap_or_default(), Ok(offset)),
-            SeekTo::First => {
-                let state = self.state(topic).or_else(|error| self.stale_row(topic).ok_or(error))?;
-                (state, Err("first_offset"))
-            }
-            SeekTo::Last => (self.state_from_leader(topic)?, Err("next_offset")),
+            SeekTo::First => (self.state(topic)?, Err("first_offset")),
+            SeekTo::Last => match self.state_from_leader(topic)? {
+                state if state["last_stable_offset"].is_null() => (state, Err("next_offset")),
+                state => (state, Ok(self.client()?.last_offset(topic)?)),
+            },
             SeekTo::Time(_) => {
                 return Err(Failure::Usage("`fetch` needs an offset; to start at a time, use `seek`".into()));
             }
         };
-        self.report_partition(topic, &state);
         let offset = offset.or_else(|field| {
             let missing = || Failure::Usage(format!("the broker's STATE has no {field}; give a numeric offset"));
             state[field].as_u64().ok_or_else(missing)
@@ -134,22 +133,6 @@ impl Session {
 
     fn state(&mut self, topic: &str) -> Result<Value, Failure> {
         Ok(serde_json::from_str(self.client()?.state(topic)?).unwrap_or_default())
-    }
-
-    /// Returns the partition's `TOPICS` row from a node without a majority, which rejects `STATE` but serves `FETCH`.
-    fn stale_row(&mut self, topic: &str) -> Option<Value> {
-        let rows: Vec<Value> = serde_json::from_str(self.client().ok()?.topics().ok()?).ok()?;
-        let name = topic.strip_suffix("/0").unwrap_or(topic);
-        let row = rows.into_iter().find(|row| row["topic"] == name && row["stale"] == true)?;
-        Some(json!({ "first_offset": row["first_offset"] }))
-    }
-
-    /// Tells the user that only partition 0 is read, if the topic has several.
-    fn report_partition(&self, topic: &str, state: &Value) {
-        if let Some(partitions) = state["partition_leaders"].as_array() {
-            let last = partitions.len() - 1;
-            self.output.note(&format!("reading partition {topic}/0; fetch {topic}/1 to {topic}/{last} separately"));
-        }
     }
 
     /// Returns the `STATE` reported by the leader. Other nodes may know only where the open segment begins, not where

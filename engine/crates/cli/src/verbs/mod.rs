@@ -116,8 +116,11 @@ impl Session {
             return Err(Failure::NoRecord);
         };
         let mut out = io::stdout().lock();
-        self.output.record(&mut out, None, &record)?;
-        Ok(out.flush()?)
+        let printed = self.output.record(&mut out, None, &record).and_then(|()| out.flush());
+        if printed.is_err() {
+            self.client()?.abort();
+        }
+        Ok(printed?)
     }
 
     pub(crate) fn append(&mut self, topic: &str, records: &[String]) -> Result<(), Failure> {

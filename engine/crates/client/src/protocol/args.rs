@@ -39,6 +39,13 @@ impl<'a> Args<'a> {
         }
     }
 
+    /// Removes the last of several arguments if it is `word`, and returns whether it was.
+    pub(super) fn strip_last_word(&mut self, word: &str) -> bool {
+        let before = self.rest.and_then(|rest| rest.strip_suffix(word.as_bytes())?.strip_suffix(b" "));
+        self.rest = before.or(self.rest);
+        before.is_some()
+    }
+
     pub(super) fn name(&mut self, what: &'static str) -> Result<&'a str, RequestError> {
         as_name(self.required()?).ok_or(RequestError::BadName { what })
     }

@@ -68,6 +68,11 @@ pub enum Request<'a> {
         /// How long to wait for new records at the end of the partition. `None` does not wait.
         wait_ms: Option<u64>,
     },
+    /// Returns an empty read at the end of a partition. That is before its open transactions.
+    FetchLast {
+        /// The topic or partition.
+        topic: &'a str,
+    },
     /// Locks and reads records for a share group, whose member is the connection.
     Take {
         /// The topic or partition.
@@ -219,7 +224,7 @@ impl<'a> Request<'a> {
             Request::State { .. } => Verb::State,
             Request::Metrics => Verb::Metrics,
             Request::Append { .. } => Verb::Append,
-            Request::Fetch { .. } => Verb::Fetch,
+            Request::Fetch { .. } | Request::FetchLast { .. } => Verb::Fetch,
             Request::Take { .. } => Verb::Take,
             Request::Ack { .. } => Verb::Ack,
             Request::ShareGroup { .. } => Verb::ShareGroup,
@@ -276,6 +281,7 @@ impl fmt::Display for Request<'_> {
                     }
                 }
             }
+            Request::FetchLast { topic } => write!(f, " {topic} last"),
             Request::Take { topic, group, max_records, wait_ms } => {
                 write!(f, " {topic} {group} {max_records}")?;
                 wait_ms.map_or(Ok(()), |wait_ms| write!(f, " {wait_ms}"))
@@ -366,6 +372,7 @@ fn parse_text(body: &[u8]) -> Result<Request<'_>, RequestError> {
         Verb::Get => Request::Get { topic: args.partition()?, group: args.optional_name("group")? },
         Verb::State => Request::State { topic: args.partition()? },
         Verb::Delete => Request::Delete { topic: args.name("topic")? },
+        Verb::Fetch if args.strip_last_word("last") => Request::FetchLast { topic: args.partition()? },
         Verb::Fetch => Request::Fetch {
             topic: args.partition()?,
             offset: args.number("the offset")?,

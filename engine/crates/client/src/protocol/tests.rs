@@ -73,6 +73,7 @@ proptest! {
         round_trip(Request::State { topic });
         round_trip(Request::Delete { topic });
         round_trip(Request::Fetch { topic, offset: a, max_records: b, max_bytes: None, wait_ms: None });
+        round_trip(Request::FetchLast { topic });
         round_trip(Request::Fetch { topic, offset: a, max_records: b, max_bytes: Some(c), wait_ms: None });
         round_trip(Request::Fetch { topic, offset: a, max_records: b, max_bytes: Some(c), wait_ms: Some(d) });
         round_trip(Request::Take { topic, group, max_records: a, wait_ms: None });

@@ -51,6 +51,9 @@ pub(crate) async fn delete_records<'a>(
         }
         topics.push(DeleteRecordsTopicResult { name: topic.name.echo(), partitions });
     }
+    if topics.iter().flat_map(|topic| &topic.partitions).any(|result| result.error_code == Code::default()) {
+        topics::wait_until_unreadable(broker).await;
+    }
     DeleteRecordsResponse { topics, ..Default::default() }
 }
 

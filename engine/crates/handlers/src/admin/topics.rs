@@ -164,6 +164,9 @@ pub(crate) async fn delete_topics<'a>(
         let (error_code, error_message) = code_and_message(deleted.map(drop));
         responses.push(DeletableTopicResult { name, topic_id, error_code, error_message });
     }
+    if responses.iter().any(|result| result.error_code == Code::default()) {
+        topics::wait_until_unreadable(broker).await;
+    }
     DeleteTopicsResponse { throttle_time_ms: quota.throttle_time_ms(), responses }
 }
 

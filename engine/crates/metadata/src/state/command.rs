@@ -297,6 +297,9 @@ pub enum Command {
         /// The expected current generation of the cursor.
         generation: u64,
         offset: Offset,
+        /// See [`PartitionInfo::delivered`](super::PartitionInfo::delivered).
+        #[serde(default, skip_serializing_if = "is_default")]
+        delivered: Vec<Range<Offset>>,
     },
     /// Sets [`State::lease_limit`](crate::state::State::lease_limit). Proposed only by the Raft leader, for its term.
     SetLeaseLimit { ms: u32 },

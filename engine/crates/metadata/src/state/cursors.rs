@@ -1,5 +1,7 @@
 //! The cursors of the text protocol's groups, and the commands that move them.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 use walrus_common::types::Offset;
 
@@ -38,6 +40,7 @@ impl State {
             let meant = partition.cursors.get(group) == Some(cursor);
             if meant {
                 partition.cursors.remove(group);
+                partition.delivered.remove(group);
                 partition.first_generation = partition.first_generation.max(cursor.generation + 1);
             }
             meant
@@ -45,13 +48,25 @@ impl State {
         Outcome::Applied(groups.iter().map(delete).collect())
     }
 
-    pub(super) fn seek(&mut self, segment: SegmentAt, group: &str, generation: u64, offset: Offset) -> Outcome {
+    pub(super) fn seek(
+        &mut self,
+        segment: SegmentAt,
+        group: &str,
+        generation: u64,
+        offset: Offset,
+        delivered: &[Range<Offset>],
+    ) -> Outcome {
         let Some(partition) = self.last_at(segment) else { return Outcome::Stale };
         let current = partition.cursor(group);
         if partition.last().phase != Phase::Open || current.generation != generation {
             return Outcome::Stale;
         }
         partition.cursors.insert(group.to_owned(), CursorInfo { offset, generation: generation + 1, ..current });
+        if delivered.is_empty() {
+            partition.delivered.remove(group);
+        } else {
+            partition.delivered.insert(group.to_owned(), delivered.to_vec());
+        }
         Outcome::Applied(vec![true])
     }
 }
@@ -65,6 +80,9 @@ pub(super) fn move_cursors(partition: &mut PartitionInfo, moves: &[CursorMove], 
         let stays = cursor.offset == current.offset && partition.cursors.contains_key(group);
         if cursor.generation == current.generation && (advances || stays) {
             partition.cursors.insert(group.clone(), *cursor);
+            if partition.delivered.get(group).is_some_and(|ranges| ranges.iter().all(|it| it.end <= cursor.offset)) {
+                partition.delivered.remove(group);
+            }
         }
     }
 }

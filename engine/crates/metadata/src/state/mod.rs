@@ -197,7 +197,9 @@ impl State {
                 Outcome::Applied(commits.iter().map(|commit| self.commit_cursors(commit)).collect())
             }
             Command::DeleteGroups { segment, groups } => self.delete_groups(*segment, groups),
-            Command::Seek { segment, group, generation, offset } => self.seek(*segment, group, *generation, *offset),
+            Command::Seek { segment, group, generation, offset, delivered } => {
+                self.seek(*segment, group, *generation, *offset, delivered)
+            }
             Command::ChangeAccess { changes, seed } => {
                 Outcome::Applied(self.access.apply(self.commands, seed, changes))
             }

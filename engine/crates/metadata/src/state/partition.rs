@@ -1,6 +1,7 @@
 //! Partitions and their segments, and the commands that seal a segment or change its replicas.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use walrus_common::counts::Holes;
@@ -138,6 +139,10 @@ pub struct PartitionInfo {
     pub segments: Segments,
     /// Cursors by group name.
     pub cursors: BTreeMap<String, CursorInfo>,
+    /// The offsets that a group has already delivered, while its cursor has gone back for records that no client read.
+    /// In ascending order.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub delivered: BTreeMap<String, Vec<Range<Offset>>>,
     /// Initial generation of a new group's cursor. It exceeds the generation of every deleted group, so that a delayed
     /// commit for a deleted group has no effect.
     pub first_generation: u64,
@@ -204,6 +209,7 @@ impl PartitionInfo {
             topic: self.topic.clone(),
             segments,
             cursors: self.cursors.clone(),
+            delivered: self.delivered.clone(),
             lost: self.lost.clone(),
             compaction: self.compaction.clone(),
             holes: self.holes.clone(),

@@ -209,7 +209,13 @@ fn topic_names_can_be_reused_but_ids_cannot() {
 
 #[test]
 fn cursors_only_advance_within_a_generation_and_a_seek_begins_a_new_one() {
-    let seek = |generation| Command::Seek { segment: at(1, 1, 1), group: "g".into(), generation, offset: Offset(2) };
+    let seek = |generation| Command::Seek {
+        segment: at(1, 1, 1),
+        group: "g".into(),
+        generation,
+        offset: Offset(2),
+        delivered: Vec::new(),
+    };
     let open = at(1, 1, 1);
     let (state, outcomes) = run(&[
         create("t"),
@@ -226,7 +232,13 @@ fn cursors_only_advance_within_a_generation_and_a_seek_begins_a_new_one() {
 
 #[test]
 fn a_commit_from_before_a_seek_is_reported_as_stale() {
-    let seek = Command::Seek { segment: at(1, 1, 1), group: "g".into(), generation: 0, offset: Offset(3) };
+    let seek = Command::Seek {
+        segment: at(1, 1, 1),
+        group: "g".into(),
+        generation: 0,
+        offset: Offset(3),
+        delivered: Vec::new(),
+    };
     let (_, outcomes) = run(&[create("t"), seek, move_to(at(1, 1, 1), 5, 0), move_to(at(1, 1, 1), 5, 1)]);
     assert_eq!(outcomes[2..], [Outcome::Applied(vec![false]), Outcome::Applied(vec![true])]);
 }
@@ -396,6 +408,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
             Command::DeleteGroups { segment, groups: vec![CursorMove { group: "g".into(), cursor }] }
         }),
         (segment, 0..3u64, 0..30u64).prop_map(|(segment, generation, offset)| Command::Seek {
+            delivered: Vec::new(),
             segment,
             group: "g".into(),
             generation,

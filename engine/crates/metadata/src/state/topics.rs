@@ -123,6 +123,7 @@ impl State {
                 index,
                 segments: vec![open_segment(&topic.config, placement, at_ms)].into(),
                 cursors: BTreeMap::new(),
+                delivered: BTreeMap::new(),
                 first_generation: 0,
                 log_start_offset: Offset::default(),
                 lost: Vec::new(),

@@ -13,7 +13,7 @@ use walrus_metadata::state::{Command, CursorCommit, CursorMove, Outcome, Segment
 use super::get::MOVES_MAX;
 use crate::cursors::NodeCursors;
 use crate::partition::Partition;
-use crate::partition::cursors::{COMMIT_INTERVAL, Cursor, Position, in_metadata};
+use crate::partition::cursors::{COMMIT_INTERVAL, Cursor, Position};
 use crate::partition::read_ahead::ReadAhead;
 
 /// A cursor position whose commit is in flight.
@@ -55,7 +55,7 @@ async fn complete_commit(node: &NodeCursors, partition: &Partition, pending: Vec
         } else {
             position.unsent_since = position.uncommitted_since;
             // The command may have been applied despite the error. The metadata then has a newer generation.
-            position.reload(in_metadata(&node.log.context().metadata, partition.id, &cursor.group));
+            position.reload(&node.log.context().metadata, partition.id, &cursor.group);
             if partition.owns_cursors() {
                 again |= position.unsent_since.is_some();
             } else {

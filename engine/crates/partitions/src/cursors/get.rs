@@ -6,14 +6,16 @@
 //!
 //! Cursors read ahead within a shared memory budget. A cursor that stays idle during a commit releases its share.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use walrus_common::level::Level;
 use walrus_common::platform::clock::now_ms;
 use walrus_common::records::RecordFormat;
-use walrus_common::types::{Offset, SeekTo};
+use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{Command, CursorInfo, CursorMove, Outcome};
 
@@ -22,7 +24,6 @@ use crate::partition::activity::Watcher;
 use crate::partition::cursors::{COMMIT_INTERVAL, Cursor, Cursors, Position, in_metadata};
 use crate::partition::read_ahead::ReadAhead;
 use crate::partition::{Offsets, Partition};
-use crate::read::time_search::first_since;
 use crate::read::{ReadError, ReadRequest, ReadResult, Records};
 
 /// Number of bytes that a cursor reads ahead.
@@ -50,26 +51,33 @@ impl From<BrokerError> for CursorError {
     }
 }
 
-/// Returns a group's next record if it is in the read-ahead buffer, without waiting or I/O. A record larger than
+/// Returns a group's next record and its offset if it is read ahead, without waiting or I/O. A record larger than
 /// `bytes_max` is left for [`next`], because memory for its response must be reserved first.
-pub fn try_next(node: &NodeCursors, partition: &Arc<Partition>, group: &str, bytes_max: usize) -> Option<Bytes> {
+pub fn try_next(
+    node: &NodeCursors,
+    partition: &Arc<Partition>,
+    group: &str,
+    bytes_max: usize,
+) -> Option<(Offset, Bytes)> {
     let cursors = partition.cursors();
     let cursor = cursors.find(group)?;
     let mut position = cursor.position.try_lock().ok()?;
     if position.is_stale() || !owns(node, partition, &cursors) {
         return None;
     }
+    position.drop_deleted(partition.offsets().log_start_offset);
+    let offset = position.at.offset;
     let record = (position.ahead.next_bytes() <= bytes_max).then(|| position.take_ahead())??;
     node.committer.record_move(partition, &mut position);
     partition.consumed.add(1, record.len());
-    Some(record)
+    Some((offset, record))
 }
 
 /// Returns true if `cursors` are the partition's current cursors and this node may move them.
 ///
 /// Call this with the position locked. A rollover first clears `cursors_here` and then locks each position to collect
 /// it, so it cannot miss a move.
-fn owns(node: &NodeCursors, partition: &Partition, cursors: &Arc<Cursors>) -> bool {
+pub(super) fn owns(node: &NodeCursors, partition: &Partition, cursors: &Arc<Cursors>) -> bool {
     partition.owns_cursors() && Arc::ptr_eq(&partition.cursors(), cursors) && node.log.context().lease.is_valid()
 }
 
@@ -148,6 +156,7 @@ async fn take_turn(
             return Ok(Turn::Stale);
         }
 
+        position.drop_deleted(partition.offsets().log_start_offset);
         let is_new = position.ahead.is_empty();
         if is_new {
             if reading.is_none() {
@@ -173,9 +182,9 @@ async fn take_turn(
             };
 
             position.at.offset = found.first_offset();
-            if found.count == 0 {
-                // The read has only skipped aborted or compacted records. Commit the new position anyway, so that those
-                // offsets are not read again and do not count as lag.
+            if position.skip_delivered() || found.count == 0 {
+                // The read has found only aborted, compacted or delivered records. Commit the new position anyway, so
+                // that those offsets are not read again and do not count as lag.
                 node.committer.record_move(partition, &mut position);
                 if Instant::now() >= deadline {
                     let text = "the cursor is still skipping aborted or compacted records; try again";
@@ -227,15 +236,14 @@ async fn read_ahead(
     }
 }
 
-/// Sets a cursor. Returns once the new position is committed and applied on this node.
-pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, to: SeekTo) -> Result<(), CursorError> {
+/// Sets a cursor to an offset, or else to the oldest record. Returns once that is committed and applied on this node.
+pub async fn seek(
+    node: &NodeCursors,
+    partition: &Arc<Partition>,
+    group: &str,
+    to: Option<Offset>,
+) -> Result<(), CursorError> {
     let cursors = partition.cursors();
-    // Search before locking the position, because the search can be slow.
-    let since = match to {
-        SeekTo::Time(ms) => first_since(&node.log, partition, i64::try_from(ms).unwrap_or(i64::MAX)).await?,
-        _ => None,
-    };
-
     let cursor = node.cursor(&cursors, partition, group)?;
     let mut position = cursor.position.lock().await;
     if !owns(node, partition, &cursors) {
@@ -243,34 +251,45 @@ pub async fn seek(node: &NodeCursors, partition: &Arc<Partition>, group: &str, t
     }
 
     let Offsets { log_start_offset, high_watermark, .. } = partition.offsets();
-    let offset = match to {
-        SeekTo::First => log_start_offset,
-        SeekTo::Last => high_watermark,
-        SeekTo::Offset(offset) => Offset(offset),
-        SeekTo::Time(_) => since.map_or(high_watermark, |(_, offset)| offset.max(log_start_offset)),
-    };
+    let offset = to.unwrap_or(log_start_offset);
     if !(log_start_offset..=high_watermark).contains(&offset) {
         return Err(BrokerError::out_of_range(log_start_offset, high_watermark).into());
     }
+    set(node, partition, group, &mut position, offset, Vec::new()).await
+}
 
+/// Commits a new generation of a cursor, which is at `offset` and skips `delivered`.
+pub(super) async fn set(
+    node: &NodeCursors,
+    partition: &Partition,
+    group: &str,
+    position: &mut Position,
+    offset: Offset,
+    delivered: Vec<Range<Offset>>,
+) -> Result<(), CursorError> {
+    let metadata = &node.log.context().metadata;
     let generation = position.at.generation;
-    let command = Command::Seek { segment: partition.last_at(), group: group.to_owned(), generation, offset };
-    match node.log.context().metadata.propose(command).await {
+    // Below that level only this leader skips them, and its successor repeats their records.
+    let stored = if metadata.level() >= Level::REDELIVERY { delivered.clone() } else { Vec::new() };
+    let segment = partition.last_at();
+    let command = Command::Seek { segment, group: group.to_owned(), generation, offset, delivered: stored };
+    match metadata.propose(command).await {
         Ok(Outcome::Stale) => {
             // Another command changed this cursor first, or the segment was sealed. The metadata wins.
-            position.reload(in_metadata(&node.log.context().metadata, partition.id, &cursor.group));
+            position.reload(metadata, partition.id, group);
             let text = "another request moved the cursor concurrently; try again";
             return Err(BrokerError::not_ready(text).into());
         }
         Ok(_) => {}
         Err(error) => {
             // The command may have been applied despite the error. If so, drop the old position.
-            position.reload(in_metadata(&node.log.context().metadata, partition.id, &cursor.group));
+            position.reload(metadata, partition.id, group);
             return Err(BrokerError::from(error).into());
         }
     }
 
-    *position = Position::at(CursorInfo { offset, generation: generation + 1, used_ms: now_ms() });
+    let at = CursorInfo { offset, generation: generation + 1, used_ms: now_ms() };
+    *position = Position { delivered, ..Position::at(at) };
     partition.activity().notify(Watcher::CursorExpiry);
     Ok(())
 }

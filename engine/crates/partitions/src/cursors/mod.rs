@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! GET, SEEK ──────▶ get ──▶ read-ahead buffer, or log::read
-//!                    │ moved
+//!                    │ moved, also by redeliver (the unread records of a broken connection)
 //!                    ▼
 //!                 checkpoint (at most five per second) ──▶ metadata ◀── expiry (of unused groups)
 //! ```
@@ -12,6 +12,7 @@
 pub mod checkpoint;
 pub mod expiry;
 pub mod get;
+pub mod redeliver;
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
 //! The in-memory cursors of a partition, which its leader holds between commits. [`crate::cursors`] moves them.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 use walrus_common::platform::clock::now_ms;
-use walrus_common::types::PartitionId;
+use walrus_common::types::{Offset, PartitionId};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_metadata::state::{CursorInfo, CursorMove, PartitionInfo};
 use walrus_raft::Metadata;
@@ -50,27 +51,41 @@ pub struct Position {
     pub unsent_since: Option<Instant>,
     /// Buffered records, starting at the cursor's offset.
     pub ahead: ReadAhead,
+    /// The later offsets that the cursor skips, in ascending order. See [`crate::cursors::redeliver`].
+    pub delivered: Vec<Range<Offset>>,
 }
 
 impl Position {
     /// Creates a position without uncommitted moves or buffered records.
     pub(crate) fn at(at: CursorInfo) -> Self {
-        Position { at, uncommitted_since: None, unsent_since: None, ahead: ReadAhead::default() }
+        Position { at, uncommitted_since: None, unsent_since: None, ahead: ReadAhead::default(), delivered: Vec::new() }
     }
 
-    /// Resets the position to the result of [`in_metadata`], if that has a newer generation.
-    pub(crate) fn reload(&mut self, committed: Option<(CursorInfo, bool)>) {
+    /// Returns a group's position according to the metadata.
+    fn committed(info: &PartitionInfo, group: &str) -> Self {
+        let delivered = info.delivered.get(group).cloned().unwrap_or_default();
+        let mut position = Position { delivered, ..Position::at(info.cursor(group)) };
+        position.skip_delivered();
+        position
+    }
+
+    /// Resets the position to the one in the metadata, if that has a newer generation.
+    pub(crate) fn reload(&mut self, metadata: &Metadata, partition_id: PartitionId, group: &str) {
+        let committed = metadata.view(|state| {
+            let info = state.partition_by_id(partition_id)?;
+            Some((Position::committed(info, group), !info.cursors.contains_key(group)))
+        });
         let Some((known, is_new)) = committed else { return };
-        if known.generation <= self.at.generation {
+        if known.at.generation <= self.at.generation {
             return;
         }
         if is_new {
             // The metadata has no cursor for this group, so `known` is the default for new groups, whose generation
             // rises whenever a group is deleted. This cursor was not reset, so it takes the new generation and keeps
             // its offset.
-            self.at.generation = known.generation;
+            self.at.generation = known.at.generation;
         } else {
-            *self = Position::at(known);
+            *self = known;
         }
     }
 
@@ -78,7 +93,31 @@ impl Position {
     pub(crate) fn take_ahead(&mut self) -> Option<Bytes> {
         let record = self.ahead.take()?;
         self.at.offset += 1;
+        self.skip_delivered();
         Some(record)
+    }
+
+    /// Advances past the offsets that were already delivered. Returns true if the cursor has moved.
+    pub(crate) fn skip_delivered(&mut self) -> bool {
+        let reached = self.delivered.partition_point(|range| range.start <= self.at.offset);
+        if reached == 0 {
+            return false;
+        }
+        let end = self.delivered[reached - 1].end;
+        self.delivered.drain(..reached);
+        if end <= self.at.offset {
+            return false;
+        }
+        self.at.offset = end;
+        self.ahead = ReadAhead::default();
+        true
+    }
+
+    /// Drops the buffer if it begins with a record that has been deleted since it was read.
+    pub(crate) fn drop_deleted(&mut self, log_start_offset: Offset) {
+        if self.at.offset < log_start_offset {
+            self.ahead = ReadAhead::default();
+        }
     }
 
     /// Records a move. Returns true if the caller must schedule a commit, because no earlier move is waiting for one.
@@ -107,8 +146,9 @@ pub(crate) fn in_metadata(metadata: &Metadata, partition_id: PartitionId, group:
 
 impl Cursors {
     /// Creates the cursors from their committed positions.
-    pub(crate) fn new(committed: &BTreeMap<String, CursorInfo>) -> Self {
-        let groups = committed.iter().map(|(group, at)| (group.as_str().into(), Cursor::new(group, *at))).collect();
+    pub(crate) fn new(info: &PartitionInfo) -> Self {
+        let cursor = |group: &String| (group.as_str().into(), Cursor::new(group, Position::committed(info, group)));
+        let groups = info.cursors.keys().map(cursor).collect();
         Cursors { groups: Mutex::new(groups) }
     }
 
@@ -127,7 +167,8 @@ impl Cursors {
         if let Some(cursor) = self.find(group) {
             return Ok(cursor);
         }
-        let (at, _) = in_metadata(metadata, partition_id, group).unwrap_or_default();
+        let position = metadata.view(|state| Some(Position::committed(state.partition_by_id(partition_id)?, group)));
+        let position = position.unwrap_or_else(|| Position::at(CursorInfo::default()));
         let mut groups = self.groups.lock();
         if groups.len() >= GROUPS_MAX && group != SHARED_GROUP && !groups.contains_key(group) {
             let text = format!(
@@ -136,7 +177,7 @@ impl Cursors {
             );
             return Err(BrokerError::new(ErrorKind::Overloaded, text));
         }
-        Ok(Arc::clone(groups.entry(group.into()).or_insert_with(|| Cursor::new(group, at))))
+        Ok(Arc::clone(groups.entry(group.into()).or_insert_with(|| Cursor::new(group, position))))
     }
 
     /// Drops a cursor that is not in the metadata, has not moved and is not in use. This way, a request that finds no
@@ -210,11 +251,7 @@ impl Cursors {
 }
 
 impl Cursor {
-    fn new(group: &str, at: CursorInfo) -> Arc<Self> {
-        Arc::new(Cursor {
-            group: group.into(),
-            reading: AsyncMutex::default(),
-            position: AsyncMutex::new(Position::at(at)),
-        })
+    fn new(group: &str, position: Position) -> Arc<Self> {
+        Arc::new(Cursor { group: group.into(), reading: AsyncMutex::default(), position: AsyncMutex::new(position) })
     }
 }

@@ -104,7 +104,7 @@ impl Partition {
             name: info.name().into(),
             config: RwLock::new(Arc::new(config.clone())),
             partitions: AtomicU32::new(config.partitions),
-            cursors: RwLock::new(Arc::new(Cursors::new(&info.cursors))),
+            cursors: RwLock::new(Arc::new(Cursors::new(info))),
             producers: Mutex::default(),
             loading_producers: AsyncMutex::default(),
             transactions: OnceLock::new(),
@@ -242,7 +242,7 @@ impl Partition {
 
     /// Reloads the cursors from the metadata when this node becomes the leader.
     pub fn take_cursors(&self, info: &PartitionInfo) {
-        *self.cursors.write() = Arc::new(Cursors::new(&info.cursors));
+        *self.cursors.write() = Arc::new(Cursors::new(info));
     }
 
     /// Returns the id and epoch of the last segment, for conditional metadata commands.

@@ -47,8 +47,8 @@ pub use self::version::{LeadershipVersion, PartitionVersion};
 pub use self::wait::wait_readable;
 use super::Log;
 use super::failures::Attempt;
-use super::partition::Partition;
 use super::partition::transactions::try_last_stable_offset;
+use super::partition::{Partition, Route};
 
 /// What a node is about to tell a reader.
 #[derive(Clone, Copy)]
@@ -89,7 +89,12 @@ impl Log {
                 let is_last = records.next_offset == request.offset || request.reader.is_kafka_consumer();
                 (records.count == 0 && request.max_records > 0 && is_last).then_some(Answer::End)
             }
-            Err(error) => matches!(error, SourceError::PastEnd(_)).then_some(Answer::OutOfRange(last)),
+            Err(SourceError::PastEnd(_)) => Some(Answer::OutOfRange(last)),
+            // An offset before the log is out of range on any node, but the error also names the end.
+            Err(SourceError::Rejected(rejection)) if matches!(request.reader, Reader::Client | Reader::Forwarded) => {
+                matches!(rejection.kind, ErrorKind::OffsetOutOfRange { .. }).then_some(Answer::OutOfRange(last))
+            }
+            Err(_) => None,
         };
         if denial.is_some_and(|answer| !self.may_serve(partition, request.reader, answer)) {
             return Err(SourceError::not_leader().into());
@@ -158,8 +163,12 @@ impl Log {
     /// Decides whether this node may give an answer.
     fn may_serve(&self, partition: &Partition, reader: Reader, answer: Answer) -> bool {
         match (reader, answer) {
-            // Committed records never change, so any node may return them, even one without a lease.
-            (Reader::Internal, _) | (Reader::Client | Reader::Forwarded, Answer::Records) => true,
+            (Reader::Internal, _) => true,
+            // Committed records never change, so any node may return them unless they were deleted. A deletion is
+            // acknowledged only once every node has applied it or has lost its lease.
+            (Reader::Client | Reader::Forwarded, Answer::Records) => {
+                self.context.lease.is_valid() && partition.route() != Route::Deleted
+            }
             // The response includes the high watermark, so only the leader may send it. Any other node, such as a
             // former leader after a restart, could report lower offsets than consumers have already seen. One check
             // before the read is enough, because this node's offsets only grow from then on.

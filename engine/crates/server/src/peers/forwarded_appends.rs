@@ -14,7 +14,7 @@ use walrus_broker::forward::messages::{
     BrokerRequest, ForwardedGroup, PRODUCE, Remainder, STOPPING, WRITE, WriteOutcome, put_response, put_written,
     take_group,
 };
-use walrus_broker::{Broker, Origin, RequestOptions};
+use walrus_broker::{Broker, Deliveries, Origin, RequestOptions};
 use walrus_common::records::{PREFIX_BYTES, put_prefix};
 use walrus_common::types::Offset;
 use walrus_context::error::{BrokerError, ErrorKind};
@@ -24,6 +24,7 @@ use walrus_peer::frame::{WORKING_FRAME, read_frame};
 use walrus_security::Stream;
 
 use crate::kafka::store_forwarded;
+use crate::text::receipt::is_received;
 
 /// How long this node waits to apply the metadata up to the sender's index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,6 +39,22 @@ const KEPT_BYTES: usize = 1 << 20;
 
 /// Serves the requests of one connection, until the node stops.
 pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Stream) -> io::Result<()> {
+    let mut deliveries = Deliveries::default();
+    let ended = serve_requests(broker, sender, &mut stream, &mut deliveries).await;
+    // A sender that has given up on a `GET` drops the connection without reading the response.
+    if deliveries.may_be_unread() && (ended.is_err() || !is_received(&stream, REPLY_TIMEOUT).await) {
+        drop(stream);
+        Box::pin(broker.redeliver(deliveries)).await;
+    }
+    ended
+}
+
+async fn serve_requests(
+    broker: &Arc<Broker>,
+    sender: &Sender,
+    stream: &mut Stream,
+    deliveries: &mut Deliveries,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut input = BytesMut::new();
     let mut stopped = std::pin::pin!(broker.context.shutdown.stopped());
@@ -45,10 +62,15 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
     loop {
         let frame = tokio::select! {
             biased;
-            () = &mut stopped => return send_stopping(stream).await,
-            frame = read_frame(&mut stream, &mut input) => frame?,
+            () = &mut stopped => {
+                // This node can no longer give anything back.
+                *deliveries = Deliveries::default();
+                return send_stopping(stream).await;
+            }
+            frame = read_frame(stream, &mut input) => frame?,
         };
         let Some((kind, mut body)) = frame else { return Ok(()) };
+        deliveries.note_request(false);
         // Kafka batches arrive on many connections. If each kept its buffer, they would exceed the memory limit.
         let frees_buffer = kind == PRODUCE || body.len() > KEPT_BYTES;
         let index = body.try_get_u64_le().map_err(io::Error::other)?;
@@ -67,10 +89,10 @@ pub(super) async fn serve(broker: &Arc<Broker>, sender: &Sender, mut stream: Str
         match kind {
             WRITE => {
                 let stored = store(broker, sender, &body, &mut reply);
-                show_progress(broker, &mut stream, stored).await?.ok_or(io::ErrorKind::InvalidData)?;
+                show_progress(broker, stream, stored).await?.ok_or(io::ErrorKind::InvalidData)?;
             }
             PRODUCE => store_batches(broker, sender, &body, &mut reply).await.ok_or(io::ErrorKind::InvalidData)?,
-            _ => handle_request(broker, body, &mut reply).await.ok_or(io::ErrorKind::InvalidData)?,
+            _ => handle_request(broker, body, &mut reply, deliveries).await.ok_or(io::ErrorKind::InvalidData)?,
         }
         let length = (reply.len() - PREFIX_BYTES) as u32;
         reply[..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
@@ -97,7 +119,7 @@ async fn show_progress<T>(broker: &Broker, stream: &mut Stream, write: impl Futu
 }
 
 /// Notifies the sender that no further request will be handled, so that it can retry one in flight on another node.
-async fn send_stopping(mut stream: Stream) -> io::Result<()> {
+async fn send_stopping(stream: &mut Stream) -> io::Result<()> {
     let mut frame = Vec::with_capacity(PREFIX_BYTES + 1);
     put_prefix(&mut frame, 1);
     frame.put_u8(STOPPING);
@@ -109,7 +131,12 @@ async fn send_stopping(mut stream: Stream) -> io::Result<()> {
 }
 
 /// Handles a [`BrokerRequest`] and encodes its response. Returns `None` if the frame is malformed.
-async fn handle_request(broker: &Arc<Broker>, mut body: Bytes, reply: &mut Vec<u8>) -> Option<()> {
+async fn handle_request(
+    broker: &Arc<Broker>,
+    mut body: Bytes,
+    reply: &mut Vec<u8>,
+    deliveries: &mut Deliveries,
+) -> Option<()> {
     let options = RequestOptions {
         origin: Origin::Node,
         reply_bytes_max: body.try_get_u32_le().ok()? as usize,
@@ -117,7 +144,13 @@ async fn handle_request(broker: &Arc<Broker>, mut body: Bytes, reply: &mut Vec<u
         zero_copy: false,
     };
     let response = match serde_json::from_slice::<BrokerRequest<'_>>(&body) {
-        Ok(request) => broker.handle(request, options).await,
+        Ok(request) => {
+            let response = broker.handle(request, options).await;
+            if let (BrokerRequest::Next { topic, group }, Ok(response)) = (request, &response) {
+                deliveries.add_response(broker, topic, group, response);
+            }
+            response
+        }
         Err(error) => Err(BrokerError::new(ErrorKind::BadRequest, error.to_string())),
     };
     put_response(reply, &response);

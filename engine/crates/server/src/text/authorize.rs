@@ -14,7 +14,7 @@ pub(super) fn authorize(session: &Session, request: Request<'_>) -> Result<(), B
     // Do not add a wildcard arm: a new request must not compile until it names its check.
     match request {
         Request::Put { topic, .. } | Request::Append { topic, .. } => authorize_write(session, topic),
-        Request::Fetch { topic, .. } => on_topic(Read, topic),
+        Request::Fetch { topic, .. } | Request::FetchLast { topic } => on_topic(Read, topic),
         Request::Get { topic, group } => {
             on_topic(Read, topic).and_then(|()| on_group(Read, group.unwrap_or(SHARED_GROUP)))
         }

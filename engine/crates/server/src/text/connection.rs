@@ -3,6 +3,9 @@
 //! `PUT`, `APPEND` and `PING` are pipelined: they do not wait for one another. Any other request is a barrier. It runs
 //! after all earlier requests have completed, and no later request starts before it has its reply.
 
+use std::time::Duration;
+
+use walrus_broker::Deliveries;
 use walrus_broker::share_groups::TextWorker;
 use walrus_client::protocol::{FrameError, Frames, Request, Verb, reply};
 use walrus_common::records::PREFIX_BYTES;
@@ -14,10 +17,14 @@ use super::authorize::authorize;
 use super::metrics::count_requests;
 use super::pending_acks::{PendingAcks, Started};
 use super::put_batch::{Gathered, PutBatch};
-use crate::connection::{Channel, Close, End, Event};
+use super::receipt::is_received;
+use crate::connection::{Channel, Close, End, Event, PendingResponses};
 use crate::input::Input;
 use crate::login::Credentials;
 use crate::reply_memory::SMALL_BYTES;
+
+/// How long a stopping broker waits for a client's host to acknowledge the last replies of `GET`.
+const STOP_RECEIPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What follows the `PUT`s at the front of the input.
 pub(super) enum Next<'a> {
@@ -25,6 +32,8 @@ pub(super) enum Next<'a> {
     Incomplete {
         missing: usize,
     },
+    /// A `PUT` that needs a batch of its own. It has not been consumed.
+    MoreWrites,
     Request(Request<'a>),
     Login(Credentials<'a>),
     BadRequest(BrokerError),
@@ -38,12 +47,19 @@ pub(crate) struct Connection {
     pub(super) gathered: Gathered,
     /// One for each share group that the connection has joined.
     pub(super) workers: Vec<TextWorker>,
+    pub(super) deliveries: Deliveries,
 }
 
 impl Connection {
     pub(crate) fn new(channel: Channel<PendingAcks>) -> Self {
         let writes = PutBatch::new(channel.broker.next_turn());
-        Connection { channel, writes, gathered: Gathered::default(), workers: Vec::new() }
+        Connection {
+            channel,
+            writes,
+            gathered: Gathered::default(),
+            workers: Vec::new(),
+            deliveries: Deliveries::default(),
+        }
     }
 
     /// Switches a new connection to [line mode](super::lines).
@@ -63,6 +79,11 @@ impl Connection {
             () = self.channel.session.revoked() => Err(Close::Revoked),
             served = self.serve() => served,
         };
+        if self.deliveries.may_be_unread() && !Box::pin(self.has_delivered(&served)).await {
+            // Giving records back can take long, and must not delay the release of the locked ones.
+            self.workers.clear();
+            Box::pin(self.channel.broker.redeliver(std::mem::take(&mut self.deliveries))).await;
+        }
         match served {
             Ok(end) => self.channel.end(end).await,
             Err(Close::Rejected(rejection)) => {
@@ -71,6 +92,23 @@ impl Connection {
             }
             Err(close) => Err(close),
         }
+    }
+
+    /// Sends the remaining replies of a connection that has ended. Returns true if the client has taken them all.
+    async fn has_delivered(&mut self, served: &Result<End, Close>) -> bool {
+        let is_sent = match served {
+            Ok(_) => self.channel.drain_and_send().await.is_ok(),
+            Err(Close::Rejected(_)) => {
+                self.channel.restart_timeouts();
+                self.channel.drain_and_send().await.is_ok()
+            }
+            Err(Close::Deadline) => self.channel.output.is_empty(),
+            Err(_) => false,
+        };
+        let context = &self.channel.broker.context;
+        let frame_timeout = Duration::from_millis(context.config.frame_timeout_ms);
+        let timeout = if context.shutdown.is_stopping() { STOP_RECEIPT_TIMEOUT } else { frame_timeout };
+        is_sent && is_received(&self.channel.stream, timeout).await
     }
 
     async fn serve(&mut self) -> Result<End, Close> {
@@ -87,7 +125,12 @@ impl Connection {
                     self.gathered.bytes += bytes;
                     self.handle_input().await?;
                 }
-                Event::Idle => self.writes.release_memory(),
+                Event::Idle => {
+                    self.writes.release_memory();
+                    if self.channel.output.is_empty() {
+                        self.deliveries.note_idle();
+                    }
+                }
                 Event::End(End::Client) if self.uses_lines() && self.channel.missing > 0 => {
                     let text = "the last line was not executed, because it does not end with a newline";
                     return Err(Close::Rejected(BrokerError::new(ErrorKind::BadRequest, text)));
@@ -124,6 +167,7 @@ impl Connection {
                 if self.uses_lines() { self.collect_lines(bytes) } else { self.collect_writes(bytes) };
             if consumed > 0 {
                 self.check_lifetime(&next)?;
+                self.deliveries.note_request(!self.channel.output.is_empty());
                 any = true;
             }
 
@@ -145,6 +189,7 @@ impl Connection {
                     }
                     return Ok(any);
                 }
+                Next::MoreWrites => {}
                 Next::Request(request @ (Request::Fetch { .. } | Request::Take { .. })) => {
                     let body = request.to_string();
                     input.consume(consumed);
@@ -152,14 +197,22 @@ impl Connection {
                     continue;
                 }
                 Next::Request(request @ Request::Get { topic, group }) => {
+                    let group = group.unwrap_or(SHARED_GROUP);
+                    if consumed < bytes.len()
+                        || !self.channel.output.is_empty()
+                        || !self.channel.pending_responses.is_empty()
+                    {
+                        self.deliveries.note_pipelining();
+                    }
                     self.channel.drain().await?;
                     if let Err(rejection) = authorize(&self.channel.session, request) {
                         self.channel.pending_responses.push_rejection(Started::now(Some(Verb::Get)), rejection);
                     } else if !self.uses_lines()
                         && !self.channel.must_pause(QuotaKind::Consume)
-                        && let Some(record) =
-                            self.channel.broker.try_next(topic, group.unwrap_or(SHARED_GROUP), SMALL_BYTES)
+                        && let Some((partition_id, offset, record)) =
+                            self.channel.broker.try_next(topic, group, SMALL_BYTES)
                     {
+                        self.deliveries.add(partition_id, group, offset);
                         reply::put_payload(&mut self.channel.output.small, &record);
                         self.channel.charge(QuotaKind::Consume, record.len());
                         count_requests(&self.channel.broker.counters, Some(Verb::Get), 1);
@@ -205,7 +258,9 @@ impl Connection {
                 Ok(Request::Put { topic, payload }) => {
                     // The payload is the end of the frame.
                     let end = frames.consumed();
-                    self.writes.add(self.channel.broker.log.partitions(), topic, end - payload.len()..end);
+                    if !self.writes.add(self.channel.broker.log.partitions(), topic, end - payload.len()..end) {
+                        return (end - body.len() - PREFIX_BYTES, Next::MoreWrites);
+                    }
                 }
                 Ok(request) => return (frames.consumed(), Next::Request(request)),
                 Err(error) => {

@@ -19,6 +19,15 @@ const MISSING_BYTES: usize = 4 << 10;
 /// Bytes of a record that are escaped between two checks of the output.
 const ESCAPE_STEP_BYTES: usize = 4 << 10;
 
+/// What a reply does with a backslash.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Backslash {
+    /// It is doubled, so that it cannot be taken for the beginning of an escape.
+    Escaped,
+    /// It stays, because JSON has escapes of its own.
+    Kept,
+}
+
 impl Connection {
     /// Collects the `PUT` lines at the front of `bytes`. Returns the bytes consumed, including the line in [`Next`].
     pub(super) fn collect_lines<'a>(&mut self, bytes: &'a [u8]) -> (usize, Next<'a>) {
@@ -50,7 +59,9 @@ impl Connection {
             match Request::parse(line) {
                 Ok(Request::Put { topic, payload }) => {
                     let end = start + line.len();
-                    self.writes.add(log.partitions(), topic, end - payload.len()..end);
+                    if !self.writes.add(log.partitions(), topic, end - payload.len()..end) {
+                        return (start, Next::MoreWrites);
+                    }
                 }
                 Ok(request) => return (consumed, Next::Request(request)),
                 Err(error) => return (consumed, self.parse_login(line).unwrap_or_else(|| reject(line, &error))),
@@ -61,8 +72,8 @@ impl Connection {
     /// Sends a response that carries data as lines. Returns any other response, which has a short reply.
     pub(super) async fn send_data_lines(&mut self, response: BrokerResponse) -> Result<Option<BrokerResponse>, Close> {
         match response {
-            BrokerResponse::Record { payload, .. } => self.send_line("OK ", &payload).await?,
-            BrokerResponse::Json(json) => self.send_line("", &json).await?,
+            BrokerResponse::Record { payload, .. } => self.send_line("OK ", &payload, Backslash::Escaped).await?,
+            BrokerResponse::Json(json) => self.send_line("", &json, Backslash::Kept).await?,
             BrokerResponse::Records(read) => {
                 let head = format!("OK {} {}", read.next_offset.0, read.count);
                 let list = read.buffers().fold(Vec::with_capacity(read.bytes()), |mut list, chunk| {
@@ -79,18 +90,18 @@ impl Connection {
 
     /// Writes `head`, and then one line for each record of `list`.
     pub(super) async fn send_list_as_lines(&mut self, head: &str, list: &[u8]) -> Result<(), Close> {
-        self.send_line(head, b"").await?;
+        self.send_line(head, b"", Backslash::Escaped).await?;
         for record in Records::parse(list).map_err(|_| Close::Io)? {
-            self.send_line("", record).await?;
+            self.send_line("", record, Backslash::Escaped).await?;
         }
         Ok(())
     }
 
     /// Writes one line. Escaping can quadruple `data`, so the output is sent whenever it is full.
-    async fn send_line(&mut self, head: &str, mut data: &[u8]) -> Result<(), Close> {
+    async fn send_line(&mut self, head: &str, mut data: &[u8], backslash: Backslash) -> Result<(), Close> {
         self.channel.output.small.extend_from_slice(head.as_bytes());
         loop {
-            data = put_escaped(&mut self.channel.output.small, data, ESCAPE_STEP_BYTES);
+            data = put_escaped(&mut self.channel.output.small, data, ESCAPE_STEP_BYTES, backslash);
             if self.channel.output.is_full() {
                 self.channel.drain_and_send().await?;
             }
@@ -124,14 +135,14 @@ fn reject(line: &[u8], error: &RequestError) -> Next<'static> {
 pub(super) fn frames_to_lines(out: &mut Vec<u8>, start: usize) {
     let frames = out.split_off(start);
     for body in Frames::new(&frames, usize::MAX) {
-        put_escaped(out, body.expect("a reply is never empty"), usize::MAX);
+        put_escaped(out, body.expect("a reply is never empty"), usize::MAX, Backslash::Escaped);
         out.push(b'\n');
     }
 }
 
 /// Writes about `step` bytes of `data`, and returns the rest. Control characters other than the tab, and bytes that are
 /// not UTF-8, are escaped, so that a record can neither end the line nor control the terminal.
-fn put_escaped<'a>(out: &mut Vec<u8>, data: &'a [u8], step: usize) -> &'a [u8] {
+fn put_escaped<'a>(out: &mut Vec<u8>, data: &'a [u8], step: usize, backslash: Backslash) -> &'a [u8] {
     // Do not split a character, which has at most three continuation bytes.
     let step = step.min(data.len());
     let continuation = data[step..].iter().take(3).take_while(|&&byte| byte & 0xc0 == 0x80).count();
@@ -140,7 +151,7 @@ fn put_escaped<'a>(out: &mut Vec<u8>, data: &'a [u8], step: usize) -> &'a [u8] {
         for letter in chunk.valid().chars() {
             let mut buffer = [0; 4];
             let bytes = letter.encode_utf8(&mut buffer).as_bytes();
-            if letter.is_control() && letter != '\t' {
+            if letter.is_control() && letter != '\t' || letter == '\\' && backslash == Backslash::Escaped {
                 out.extend(bytes.escape_ascii());
             } else {
                 out.extend_from_slice(bytes);

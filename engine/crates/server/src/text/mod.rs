@@ -17,6 +17,7 @@ mod pending_acks;
 mod put_batch;
 mod queues;
 mod reauthentication;
+pub(crate) mod receipt;
 pub mod requests;
 
 pub(crate) use self::connection::Connection;

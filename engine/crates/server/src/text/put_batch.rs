@@ -5,6 +5,9 @@
 //! groups     a: 3, b: 1, c: 1          counted while parsing
 //! slices     a1 a2 a3 │ b1 │ c1        one append each
 //! ```
+//! `orders` and `orders/0` may be the same partition, whose records two groups would reorder. So a batch never has a
+//! topic's name together with that of one of its partitions.
+//!
 //! All buffers are reused across reads, so there is no allocation per record.
 
 use std::collections::HashMap;
@@ -52,6 +55,10 @@ struct CachedTopic {
     /// Index of the topic's group. Valid only if `read` is the current read.
     group: u32,
     read: u64,
+    /// For the name of a partition: the index of its topic's entry.
+    topic: Option<usize>,
+    /// For the name of a topic: the last read that has named one of its partitions.
+    partition_read: u64,
 }
 
 /// The records for one topic in one read.
@@ -117,24 +124,26 @@ impl PutBatch {
         {
             return Some(chosen);
         }
-        let picked = partitions.pick(name, self.turn).filter(|_| !is_internal(name))?;
+        // A choice that cannot be remembered must be the same each time.
+        let has_room = self.chosen.len() < CACHED_TOPICS_MAX || self.chosen.contains_key(name);
+        let picked = if has_room { partitions.pick(name, self.turn) } else { partitions.get(name) };
+        let picked = picked.filter(|_| !is_internal(name))?;
         // Remember the choice even if the topic has only one partition. If more are added, the connection must stay
         // with this one to keep its records in order.
-        if !name.contains('/') {
-            if self.chosen.len() >= CACHED_TOPICS_MAX {
-                self.chosen.clear();
-            }
+        if has_room && !name.contains('/') {
             self.chosen.insert(name.into(), Arc::downgrade(&picked));
         }
         Some(picked)
     }
 
-    /// Adds one record, whose payload is at `payload` in the read buffer.
-    pub(crate) fn add(&mut self, partitions: &PartitionRegistry, name: &str, payload: Range<usize>) {
+    /// Adds one record, whose payload is at `payload` in the read buffer. Returns false instead if the earlier records
+    /// must be stored first.
+    pub(crate) fn add(&mut self, partitions: &PartitionRegistry, name: &str, payload: Range<usize>) -> bool {
         let cached = self.find(partitions, name);
-        let group = self.group_of(cached);
+        let Some(group) = self.group_of(cached) else { return false };
         self.groups[group as usize].count += 1;
         self.entries.push(Entry { group, start: payload.start as u32, end: payload.end as u32 });
+        true
     }
 
     /// Returns the topic or partition that a group's requests name.
@@ -245,32 +254,46 @@ impl PutBatch {
         if self.cached.get(self.last).is_some_and(|cached| &*cached.name == name && cached.partition.is_some()) {
             return self.last;
         }
-        self.last = match self.by_name.get(name) {
-            Some(&cached) => cached,
-            None => self.remember(name),
-        };
+        self.last = self.index_of(name);
         if self.cached[self.last].partition.is_none() {
             self.cached[self.last].partition = self.pick(partitions, name);
         }
         self.last
     }
 
-    fn remember(&mut self, name: &str) -> usize {
+    /// Returns the index of a name's entry, which it adds if necessary.
+    fn index_of(&mut self, name: &str) -> usize {
+        if let Some(&cached) = self.by_name.get(name) {
+            return cached;
+        }
+        let topic = name.split_once('/').map(|(topic, _)| self.index_of(topic));
         let name: Arc<str> = name.into();
         self.by_name.insert(Arc::clone(&name), self.cached.len());
-        self.cached.push(CachedTopic { name, partition: None, group: 0, read: u64::MAX });
+        self.cached.push(CachedTopic {
+            name,
+            partition: None,
+            group: 0,
+            read: u64::MAX,
+            topic,
+            partition_read: u64::MAX,
+        });
         self.cached.len() - 1
     }
 
-    fn group_of(&mut self, cached: usize) -> u32 {
-        let next = self.groups.len() as u32;
-        let entry = &mut self.cached[cached];
-        if entry.read != self.read {
-            entry.read = self.read;
-            entry.group = next;
+    /// Returns an entry's group, or `None` if another group may have the same partition.
+    fn group_of(&mut self, cached: usize) -> Option<u32> {
+        if self.cached[cached].read != self.read {
+            match self.cached[cached].topic {
+                Some(topic) if self.cached[topic].read == self.read => return None,
+                Some(topic) => self.cached[topic].partition_read = self.read,
+                None if self.cached[cached].partition_read == self.read => return None,
+                None => {}
+            }
+            self.cached[cached].read = self.read;
+            self.cached[cached].group = self.groups.len() as u32;
             self.groups.push(PutGroup { cached, count: 0, end: 0 });
         }
-        entry.group
+        Some(self.cached[cached].group)
     }
 }
 

@@ -10,11 +10,12 @@ use walrus_broker::{Broker, BrokerResponse, FetchReport, Origin, RequestOptions,
 use walrus_client::protocol::command::DEFAULT_FETCH_BYTES;
 use walrus_client::protocol::{Request, reply};
 use walrus_common::records::{PREFIX_BYTES, RecordFormat, put_prefix};
-use walrus_common::types::{Offset, partition_name, split_partition};
+use walrus_common::types::{Offset, SeekTo, partition_name, split_partition};
 use walrus_context::access::quotas::QuotaKind;
 use walrus_context::access::{Operation, Resource, Session, audit, topic_of};
 use walrus_context::error::{BrokerError, ErrorKind};
 use walrus_partitions::partition::cursors::SHARED_GROUP;
+use walrus_partitions::read::Records;
 
 use super::authorize::authorize;
 use super::connection::Connection;
@@ -35,11 +36,15 @@ async fn dispatch_gated(
     report: &mut FetchReport,
 ) -> Result<BrokerResponse, BrokerError> {
     let broker = status.broker();
-    if matches!(request, Request::Fetch { .. } | Request::Metrics | Request::Topics) {
+    if matches!(request, Request::Metrics | Request::Topics) {
         return dispatch_authorized(status, session, request, options, report).await;
     }
     if !broker.context.lease.is_valid() {
         wait_at_gate(broker, request).await?;
+    }
+    if matches!(request, Request::Fetch { .. }) {
+        // It changes nothing, and ends by itself when the node becomes isolated.
+        return dispatch_authorized(status, session, request, options, report).await;
     }
     tokio::select! {
         biased;
@@ -119,7 +124,11 @@ async fn dispatch(
         Request::Register { topic, settings } => {
             return topics::register_for(broker, session, topic, settings).await.map(|()| BrokerResponse::Done);
         }
-        Request::Delete { topic } => return topics::delete(broker, topic).await.map(|()| BrokerResponse::Done),
+        Request::Delete { topic } => {
+            topics::delete(broker, topic).await?;
+            topics::wait_until_unreadable(broker).await;
+            return Ok(BrokerResponse::Done);
+        }
         Request::Leave { node_id, lost } => {
             return broker.decommission(node_id, lost).await.map(|()| BrokerResponse::Done);
         }
@@ -150,7 +159,13 @@ async fn dispatch(
         Request::Get { topic, group } => BrokerRequest::Next { topic, group: group.unwrap_or(SHARED_GROUP) },
         Request::Seek { topic, group, to } => BrokerRequest::Seek { topic, group, to },
         Request::DeleteGroup { topic, group } => BrokerRequest::DeleteGroup { topic, group },
+        Request::FetchLast { topic } => {
+            broker.require_one_partition(topic).await?;
+            let offset = broker.offset_of(&broker.log.partition(topic).await?, SeekTo::Last).await?;
+            return Ok(BrokerResponse::Records(Records::none(offset)));
+        }
         Request::Fetch { topic, offset, max_records, max_bytes, wait_ms } => {
+            broker.require_one_partition(topic).await?;
             let max_bytes = fetch_bytes(broker, max_bytes);
             BrokerRequest::Fetch {
                 topic,
@@ -201,6 +216,13 @@ impl Connection {
         let started = Instant::now();
         let mut report = FetchReport::default();
         let response = self.dispatch_with_memory(request, &mut memory, &mut report).await?;
+
+        if let (Request::Get { topic, group }, Ok(response)) = (request, &response) {
+            if self.channel.stream.has_received(1) {
+                self.deliveries.note_pipelining();
+            }
+            self.deliveries.add_response(&self.channel.broker, topic, group.unwrap_or(SHARED_GROUP), response);
+        }
 
         let delivered_bytes = match &response {
             Ok(BrokerResponse::Records(read)) => read.bytes(),
@@ -325,10 +347,9 @@ impl Connection {
             }
             Ok(BrokerResponse::Json(json)) => reply::put_json(out, &json),
             Ok(BrokerResponse::Records(read)) => {
-                let Request::Fetch { topic, max_bytes, .. } = request else {
-                    unreachable!("only FETCH returns records")
-                };
                 reply::put_fetched_head(out, read.next_offset.0, read.count, read.bytes());
+                // `FETCH <topic> last` has no records.
+                let Request::Fetch { topic, max_bytes, .. } = request else { return None };
                 let offset = read.first_offset();
                 let max_bytes = fetch_bytes(&self.channel.broker, max_bytes);
                 let source = Source {
