@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use walrus_common::injected_bugs::{self, Bug};
 use walrus_common::types::Offset;
 
-use super::failing::{DELIVERIES_MAX, FAILURES_MIN, RECORDS_MAX, Verdicts, pause_after};
+use super::failing::{DELIVERIES_MAX, FAILURES_MIN, LASTING_FAILURES, RECORDS_MAX, Verdicts, pause_after};
 use super::partition::{Cause, Change, MemberHash, Outcomes, RESERVED_RECORDS, RecordState, Run, SharePartition};
 use super::settings::Settings;
 use super::step::{Ack, AckError, AckType, Acquired, Step, Token};
@@ -190,8 +190,17 @@ impl<'a> Draft<'a> {
         end: Offset,
         count: u64,
     ) -> Vec<Acquired> {
-        let alike = self.due_apart(end).filter(|run| run.first >= first.first && run.deliveries == first.deliveries);
-        let acquired = redeliveries(alike, &mut count.min(self.places_apart()));
+        let mut count = count.min(self.places_apart());
+        if first.has_just_failed && first.deliveries >= LASTING_FAILURES {
+            // Successes elsewhere keep `count` high, so a healthy record could share every delivery with poison.
+            let failed_together = self.due_like(first, end).filter(|run| run.since == first.since);
+            let together: u64 = failed_together.map(|run| run.count()).sum();
+            if together > 1 {
+                count = count.min(together / 2);
+            }
+        }
+
+        let acquired = redeliveries(self.due_like(first, end), &mut count);
         self.lock(&acquired, RecordState::Locked(member, token));
         acquired
     }
@@ -255,6 +264,11 @@ impl<'a> Draft<'a> {
             next = run.end;
         }
         (next < offsets.end).then_some(next)
+    }
+
+    /// Iterates over the records of [`Draft::due_apart`] from `first` on that have its delivery count.
+    fn due_like(&self, first: Run, end: Offset) -> impl Iterator<Item = Run> {
+        self.due_apart(end).filter(move |run| run.first >= first.first && run.deliveries == first.deliveries)
     }
 
     fn is_kept_apart(&self, run: &Run) -> bool {

@@ -7,7 +7,8 @@
 //! - Only an acknowledgement, or the record's deletion, finishes a failing record.
 //! - While it waits, it does not count towards `share.partition.max.record.locks`.
 //! - A step that locks failing records locks no others, and a member holds those of at most one step.
-//! - After a failure, the next step gets only one of them. Every record is therefore tried alone in the end.
+//! - After a failure, the next step gets only one of them. If several have failed together, a step that starts with one
+//!   of those gets at most half as many. Every record is therefore tried alone in the end.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ use super::partition::{RECORD_BYTES, Run};
 
 /// The failed deliveries after which a record is failing. Its next one would be the last under Kafka's default limit.
 pub(super) const FAILURES_MIN: u16 = 4;
-/// The failed deliveries from which a record has a pause, and is reported. Those that were only beside a poison record
-/// never get that far.
+/// The failed deliveries from which a record has a pause, and is reported. Most of those that were only beside a poison
+/// record do not get that far.
 pub(super) const LASTING_FAILURES: u16 = FAILURES_MIN + 1;
 /// The delivery count stays at this value, because Kafka's protocol has no higher one.
 pub(super) const DELIVERIES_MAX: u16 = i16::MAX.cast_unsigned();

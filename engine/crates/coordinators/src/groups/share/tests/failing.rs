@@ -1,7 +1,7 @@
 //! Groups without a delivery limit.
 
 use super::*;
-use crate::groups::share::failing::{DELIVERIES_MAX, RECORDS_MAX};
+use crate::groups::share::failing::{DELIVERIES_MAX, RECORDS_MAX, Verdicts};
 
 impl Queue {
     /// Takes up to `max_records` of the offsets below `end`.
@@ -98,6 +98,17 @@ fn every_job_that_shares_its_responses_with_poison_is_done() {
     }
     assert_eq!(accepted.len(), 300);
     assert!(queue.unfinished().into_keys().eq((0..350).filter(|offset| is_poison(*offset))));
+}
+
+#[test]
+fn the_neighbours_of_poison_are_done_although_other_failing_records_keep_succeeding() {
+    let mut queue = Queue::new(&[]).with_failing(0..8);
+    for _ in 0..30 {
+        queue.group.pacing.record(Verdicts { finished: 100, has_failed: false });
+        queue.work(8, |offset| offset == 0);
+        queue.now += 30 * SECOND;
+    }
+    assert_eq!(queue.unfinished().into_keys().collect::<Vec<_>>(), [0]);
 }
 
 #[test]
