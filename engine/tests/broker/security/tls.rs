@@ -115,6 +115,28 @@ fn a_slow_reader_receives_the_end_of_every_reply() {
     }
 }
 
+/// The overhead of a TLS record must not pass for a pipelined request, which would repeat the earlier records too.
+#[test]
+fn a_tls_client_that_dies_gives_back_only_its_unread_record() {
+    let files = SecurityFiles::generate();
+    let broker = Broker::start_secure(&files, &[]);
+    let (mut dying, mut other) = (Wire::admin(&broker, &files), Wire::admin(&broker, &files));
+    for request in ["REGISTER t", "PUT t 0", "PUT t 1", "PUT t 2"] {
+        assert_eq!(other.text(request), "OK");
+    }
+    assert_eq!(dying.text("GET t"), "OK 0");
+    assert_eq!(dying.text("GET t"), "OK 1");
+    dying.send(&frame(b"GET t"));
+    assert_eq!(dying.0.socket().peek(&mut [0]).expect("a reply comes"), 1);
+    drop(dying);
+
+    let again = walrus_testkit::eventually("a record comes back", || {
+        other.text("GET t").strip_prefix("OK ").map(str::to_owned)
+    });
+    assert_eq!(again, "2");
+    assert_eq!(other.text("GET t"), "EMPTY");
+}
+
 /// Without TLS, a batch of this size is sent from its file.
 #[test]
 fn a_large_kafka_batch_is_encrypted_too() {

@@ -122,6 +122,12 @@ impl Stream {
         net::has_received(&self.socket, bytes.saturating_sub(held))
     }
 
+    /// Returns true if the peer has sent something that was not read yet. Unlike [`Stream::has_received`], it does not
+    /// count the overhead of the TLS records that were read.
+    pub fn has_unread_input(&self) -> bool {
+        self.has_input() || net::has_received(&self.socket, 1)
+    }
+
     /// Polls until a write or a flush may succeed.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.socket.poll_write_ready(cx)

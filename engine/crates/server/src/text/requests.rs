@@ -218,7 +218,7 @@ impl Connection {
         let response = self.dispatch_with_memory(request, &mut memory, &mut report).await?;
 
         if let (Request::Get { topic, group }, Ok(response)) = (request, &response) {
-            if self.channel.stream.has_received(1) {
+            if self.channel.stream.has_unread_input() {
                 self.deliveries.note_pipelining();
             }
             self.deliveries.add_response(&self.channel.broker, topic, group.unwrap_or(SHARED_GROUP), response);
