@@ -20,8 +20,9 @@
 //! # Ok::<(), walrus_client::ClientError>(())
 //! ```
 //!
-//! Any node of a cluster accepts any request. Where a call reads or writes records, the name `orders` means partition 0
-//! of that topic, and `orders/1` means partition 1.
+//! Any node of a cluster accepts any request. The name `orders/1` means partition 1 of `orders`. If a topic has several
+//! partitions, [`Client::fetch`] and [`Reader`] need such a name. Writes need it to keep their order across a
+//! reconnection.
 //!
 //! # Choosing a type
 //!

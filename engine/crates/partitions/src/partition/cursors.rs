@@ -172,8 +172,8 @@ impl Cursors {
         let mut groups = self.groups.lock();
         if groups.len() >= GROUPS_MAX && group != SHARED_GROUP && !groups.contains_key(group) {
             let text = format!(
-                "a partition can have at most {GROUPS_MAX} groups; delete some (GROUPS, DELETE-GROUP), or wait \
-                 until unused ones expire (--group-retention-ms)"
+                "a partition can have at most {GROUPS_MAX} groups; list them with GROUPS, and delete those that you \
+                 do not need with DELETE-GROUP"
             );
             return Err(BrokerError::new(ErrorKind::Overloaded, text));
         }
