@@ -236,6 +236,6 @@ mod tests {
     #[test]
     fn a_long_transaction_is_followed_to_its_beginning_but_endless_overlaps_are_not() {
         assert_eq!(boundary(&format!(".{}A", "a".repeat(100)), 90, 1 << 20), 1);
-        assert_eq!(boundary(&"abAabB".repeat(100), 596, 1 << 20), 591);
+        assert_eq!(boundary(&"baAabB".repeat(100), 595, 1 << 20), 591);
     }
 }

@@ -38,7 +38,7 @@ fn request(topics: &[&str], record_bytes: impl Fn(i32) -> usize) -> ProduceReque
 }
 
 fn records(text: &mut RawClient, topic: &str, index: i32) -> Vec<(u64, Vec<u8>)> {
-    text.fetch_all(&if index == 0 { topic.to_owned() } else { format!("{topic}/{index}") }, 0)
+    text.fetch_all(&format!("{topic}/{index}"), 0)
 }
 
 #[test]

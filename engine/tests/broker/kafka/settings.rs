@@ -129,7 +129,7 @@ fn a_stored_batch_that_a_smaller_node_cannot_send_is_reported_to_consumers_and_i
     assert_eq!(records(&client.fetch("t", 0, 0)).len(), 1);
     assert_eq!(client.fetch("t", 1, 0).error_code, 10, "MESSAGE_TOO_LARGE");
     let mut text = broker.client();
-    assert!(text.call("FETCH t 1 1 1").contains("needs 21MiB of memory"));
+    assert!(text.call("FETCH t/0 1 1 1").contains("needs 21MiB of memory"));
     eventually("the status reports it, although no client tries again", || {
         text.call("CLUSTER status").contains("needs 21MiB of memory")
     });
