@@ -9,7 +9,7 @@
 //! |---|---|
 //! | 6 | 0.6.0 |
 //! | 7 | 0.7.0 |
-//! | 8 | Unreleased: [`Level::SYNCED_REUSE`], [`Level::SYNCED_TRANSACTIONS`], [`Level::VERIFIED_COPIES`], [`Level::REDELIVERY`] |
+//! | 8 | Unreleased: the constants of [`Level`] with that number |
 //!
 //! *Invariant:* stored data of every level from [`Level::FIRST`] on opens. A node never sends or writes less than its
 //! lowest supported level, and talks to no node that lacks that level. It therefore raises a cluster that it finds at a
