@@ -10,6 +10,7 @@ use crate::support::{MetadataCluster, create, open, propose, voters};
 fn a_wiped_node_rejoins_under_a_new_raft_id_that_replaces_the_old_one() {
     let mut cluster = MetadataCluster::start(3);
     propose(&cluster.nodes[&NodeId(1)], &create("t"));
+    cluster.hand_over_to(NodeId(1));
     cluster.stop_node(NodeId(3));
     cluster.wipe(NodeId(3));
     cluster.start_node(NodeId(3), &[NodeId(1), NodeId(2)]);
@@ -30,6 +31,7 @@ fn an_empty_first_node_without_join_finds_its_cluster_instead_of_founding_anothe
     let mut cluster = MetadataCluster::start(3);
     propose(&cluster.nodes[&NodeId(1)], &create("t"));
     let address = cluster.addresses[&NodeId(1)].clone();
+    cluster.hand_over_to(NodeId(2));
     cluster.stop_node(NodeId(1));
     cluster.wipe(NodeId(1));
     let mut setup = cluster.setup_at(NodeId(1), &[], &address);

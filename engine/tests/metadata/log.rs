@@ -46,6 +46,7 @@ fn the_log_is_purged_and_a_node_that_missed_it_gets_a_snapshot() {
     cluster.start_node(NodeId(3), &[]);
     assert!(cluster.nodes[&NodeId(3)].view(|state| state.topics.contains_key("before")));
     // A wiped node also catches up from a snapshot.
+    cluster.hand_over_to(NodeId(1));
     cluster.stop_node(NodeId(2));
     cluster.wipe(NodeId(2));
     cluster.start_node(NodeId(2), &[NodeId(1)]);

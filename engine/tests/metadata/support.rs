@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use tempfile::TempDir;
 use walrus_common::level::Levels;
 use walrus_common::types::{DirectoryStamp, NodeId};
-use walrus_metadata::state::{Command, Outcome, State, fixtures};
+use walrus_metadata::state::{Closing, Command, Outcome, PartitionInfo, Placement, SegmentAt, State, fixtures};
 use walrus_peer::PeerListener;
 use walrus_raft::{Metadata, MetadataError, Setup, Timeouts};
 use walrus_testkit::eventually;
@@ -118,6 +118,24 @@ impl MetadataCluster {
     pub fn stop_node(&mut self, node_id: NodeId) {
         self.listeners.remove(&node_id);
         self.nodes.remove(&node_id).expect("it runs").shutdown();
+    }
+
+    /// Makes a node lead every partition, as a recovery would. Until then, the disk of a stopped leader may hold only
+    /// copies, and cannot be replaced.
+    pub fn hand_over_to(&self, leader: NodeId) {
+        let node = &self.nodes[&leader];
+        let closing = |partition: &PartitionInfo| {
+            let last = partition.last();
+            let next = Placement { leader, replicas: last.replicas.clone(), ..Placement::default() };
+            let at = SegmentAt { uid: last.uid(partition.id), epoch: last.epoch };
+            (last.leader != leader).then(|| Closing { next, ..Closing::new(at, 0, 0) })
+        };
+        eventually("the node leads every partition", || {
+            let closings: Vec<_> = self.state().partitions.values().filter_map(closing).collect();
+            let is_done = closings.is_empty();
+            propose(node, &Command::SealAndOpen { closings, at_ms: 1 });
+            is_done
+        });
     }
 
     /// Simulates replacing the disk of a stopped node.

@@ -20,8 +20,8 @@ pub struct ConnectionCounter {
     hasher: RandomState,
 }
 
-/// The hash of a transactional id, with its producer. The id is authorized, and keeps users from claiming each other's
-/// producers.
+/// The hash of a transactional id and a partition, with the producer. The id is authorized, and keeps users from claiming
+/// each other's producers. The partition lets a client use a connection for each.
 type Writer = (u64, Producer);
 
 /// The newest open connection on which each transactional producer has written. A connection has at most one entry.
@@ -54,16 +54,17 @@ impl ConnectionCounter {
         ConnectionNumber(self.count.load(Ordering::SeqCst))
     }
 
-    /// Records that a producer writes on `connection`, which keeps its claim in `held`. Returns false if the producer has
-    /// written on a newer connection that is still open.
+    /// Records that a producer writes on `connection`, which keeps its claim in `held`. Returns false if the producer's
+    /// last write on a newer connection, which is still open, went to this partition too.
     pub fn claim(
         &self,
         held: &mut Option<Box<WriterClaim>>,
         connection: ConnectionNumber,
         transactional_id: &str,
         producer: Producer,
+        partition: &str,
     ) -> bool {
-        let writer = (self.hasher.hash_one(transactional_id), producer);
+        let writer = (self.hasher.hash_one((transactional_id, partition)), producer);
         if held.as_ref().is_none_or(|claim| claim.writer != writer) {
             *held = Some(Box::new(WriterClaim { writers: Arc::clone(&self.writers), writer, connection }));
         }

@@ -9,6 +9,7 @@ use walrus_testkit::timing::FAILOVER;
 
 use super::support::{AckLog, read_all, spawn, start};
 use crate::support::kafka_client::KafkaClient;
+use crate::support::verdict::cli_json;
 
 fn segment_files(cluster: &Cluster, node: u64) -> Vec<std::path::PathBuf> {
     walrus_testkit::process::segment_files(&cluster.node(node).data_dir())
@@ -65,8 +66,9 @@ fn records_whose_only_replica_was_lost_become_a_reported_gap() {
     let holder = (1..=3).find(|node| cluster.state(1, "t")["segment_leaders"]["1"] == *node).unwrap();
     cluster.node_mut(holder).kill();
     std::fs::remove_dir_all(cluster.node(holder).data_dir()).unwrap();
-    spawn(&mut cluster, holder);
     let asked = holder % 3 + 1;
+    spawn(&mut cluster, holder);
+    cli_json(cluster.node(asked), &format!("cluster decommission {holder} --lost"));
     eventually("the loss is reported", || cluster.state(asked, "t")["possible_loss"][0]["from"] == 0);
     cluster.client(asked).put("t", b"goes on").unwrap();
     eventually("readers get past the gap", || {

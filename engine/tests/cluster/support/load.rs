@@ -422,7 +422,13 @@ fn fetch_once(shared: &Shared, client: &mut Option<Client>, node: usize, from: u
         None => client.insert(Client::with_config(shared.config(node))?),
     };
     let sent_at = now();
-    let answer = match client.fetch(shared.topic(), from, 500, 64 << 10, Duration::from_millis(20)) {
+    let answer = match client.fetch(
+        &walrus_testkit::cluster::explicit_name(shared.topic()),
+        from,
+        500,
+        64 << 10,
+        Duration::from_millis(20),
+    ) {
         Ok(fetched) => {
             let records = fetched.records.iter().map(decode).collect();
             FetchResult::Records { first: fetched.first_offset(), records }

@@ -352,11 +352,12 @@ impl Cluster {
     fn read_all(&self, id: u64, topic: &str, history: &mut History) -> Log {
         let mut client = self.client(id);
         let mut log = Log { node: id, ..Log::default() };
+        let partition = &explicit_name(topic);
         let mut from = 0;
         loop {
             let sent_at = now();
             let (first, read) = eventually(&format!("node {id} shows {topic} from {from} on"), || {
-                match client.fetch(topic, from, FETCH_RECORDS, 1 << 20, Duration::ZERO) {
+                match client.fetch(partition, from, FETCH_RECORDS, 1 << 20, Duration::ZERO) {
                     Ok(fetched) => {
                         Some((fetched.first_offset(), fetched.records.iter().map(decode).collect::<Vec<_>>()))
                     }
@@ -411,6 +412,12 @@ pub fn pass_loss(client: &mut Client, error: &ClientError) -> bool {
         let _ = client.accept_loss();
     }
     is_lost
+}
+
+/// Returns a partition's name with its index, which `FETCH` needs if the topic has several.
+pub fn explicit_name(partition: &str) -> String {
+    let (topic, index) = walrus_common::types::split_partition(partition);
+    format!("{topic}/{index}")
 }
 
 fn is_ready(metrics: &Value) -> bool {

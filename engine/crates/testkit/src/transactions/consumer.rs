@@ -120,7 +120,9 @@ impl<'a, E: Environment> Consumer<'a, E> {
     /// Sends one `FETCH`, and returns the next offset.
     async fn fetch_text(&self, node: u64, stream: &mut E::Stream, from: u64, max_records: u64) -> Option<u64> {
         let from = from.max(self.start);
-        let (topic, environment) = (self.clients.partitions[self.partition].as_str(), &self.clients.environment);
+        let (name, index) = split_partition(&self.clients.partitions[self.partition]);
+        let topic = &format!("{name}/{index}");
+        let environment = &self.clients.environment;
         let (mut frame, sent_at) = (Vec::new(), environment.now());
         Request::Fetch { topic, offset: from, max_records, max_bytes: None, wait_ms: None }.encode(&mut frame);
         let body = environment.call(stream, &frame, u32::from_le_bytes).await.ok()?;

@@ -20,12 +20,13 @@ impl Connection {
         if has_peer_closed(self.channel.stream.socket()) { Err(Close::Io) } else { Ok(()) }
     }
 
-    /// Fails in transaction version 1 if the client has closed this connection, or if `producer` has written on a newer
-    /// one. Call this after each verification, because the client may give up while that waits.
+    /// Fails in transaction version 1 if the client has closed this connection, or if `producer` writes to the
+    /// partition on a newer one. Call this after each verification, because the client may give up while that waits.
     pub(super) fn check_not_abandoned(
         &mut self,
         transaction: &Transaction<'_>,
         producer: Producer,
+        partition: &str,
     ) -> Result<(), Close> {
         if transaction.is_version_2() {
             return Ok(());
@@ -33,7 +34,7 @@ impl Connection {
         self.check_not_closed()?;
 
         let connections = &self.channel.broker.context.connections;
-        if connections.claim(&mut self.writer, self.number, transaction.id(), producer) {
+        if connections.claim(&mut self.writer, self.number, transaction.id(), producer, partition) {
             return Ok(());
         }
         let text = "a transactional write arrived on a connection that its producer has replaced; it may be delayed";

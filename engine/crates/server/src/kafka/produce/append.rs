@@ -167,7 +167,7 @@ impl Connection {
                 Verdict::Unverified(producer) => {
                     let transaction = transaction.as_deref_mut().expect("only a transaction is verified");
                     self.channel.send_while(Box::pin(transaction.verify(log, producer, vec![partition]))).await?;
-                    self.check_not_abandoned(transaction, producer)?;
+                    self.check_not_abandoned(transaction, producer, name)?;
                     continue;
                 }
                 Verdict::AwaitsPredecessor => {

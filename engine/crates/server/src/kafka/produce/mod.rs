@@ -291,13 +291,14 @@ impl Connection {
             sent.filter_map(move |sent| Some((internal_name(name, sent.index)?, sent.records.unwrap_or_default())))
         });
         let batches: Vec<_> = batches.collect();
-        let producer = batches.first().and_then(|(_, batch)| kafka::Header::read(batch)).map(|head| head.producer());
+        let first =
+            batches.first().and_then(|(name, batch)| Some((kafka::Header::read(batch)?.producer(), name.clone())));
 
         let log = Arc::clone(&self.channel.broker.log);
         let mut transaction = Transaction::new(&log, id, version);
         self.channel.send_while(Box::pin(transaction.verify_all(&log, batches))).await?;
-        if let Some(producer) = producer {
-            self.check_not_abandoned(&transaction, producer)?;
+        if let Some((producer, name)) = first {
+            self.check_not_abandoned(&transaction, producer, &name)?;
         }
         Ok(Transactional::Yes { transaction, names })
     }
