@@ -265,7 +265,7 @@ mod tests {
         add(&mut deliveries, 0..5000);
         for offset in 5000..20_000 {
             deliveries.note_idle();
-            add(&mut deliveries, offset..offset + 1);
+            add(&mut deliveries, offset..=offset);
         }
         assert_eq!(unread(deliveries), [(14_000, 20_000)]);
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use walrus_common::types::SegmentUid;
 use walrus_metadata::state::segment_spec::segment_spec;
-use walrus_metadata::state::{PartitionInfo, Phase, SegmentInfo};
+use walrus_metadata::state::{INTERNAL_TOPICS, PartitionInfo, Phase, SegmentInfo};
 use walrus_partitions::Log;
 use walrus_partitions::partition::{Evicted, Partition, SegmentEntry};
 use walrus_store::Segment;
@@ -104,6 +104,15 @@ fn abandon_unfinished(info: &PartitionInfo, removed: &[SegmentEntry]) {
             segment.abandon();
         }
     }
+}
+
+/// Returns true if the partition is about to lose segments because a client has deleted their records.
+pub(crate) fn deletes_segments(partition: &Partition, info: &PartitionInfo) -> bool {
+    let first = &info.segments[0];
+    let is_trimmed = partition.chain().segments.front().is_some_and(|known| known.number < first.number);
+    // With tiered storage, retention and eviction advance the log start offset too.
+    let is_by_request = info.log_start_offset >= first.base_offset && info.offloaded.is_none();
+    is_trimmed && is_by_request && !INTERNAL_TOPICS.contains(&&*info.topic)
 }
 
 /// Updates one chain entry from the metadata. A replica that is no longer needed is only added to `unwanted`, because

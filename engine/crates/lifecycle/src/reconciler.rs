@@ -226,7 +226,7 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
             log.partitions().insert(&partition);
             partition
         });
-        has_deletion |= deletes_segments(&partition, &info);
+        has_deletion |= chain_update::deletes_segments(&partition, &info);
         reconfigure::apply(log, &partition, &config, info.last());
         unwanted.append(&mut chain_update::follow(log, &partition, &info, complete_from));
         follow_last(log, owned, &partition, info, &mut work);
@@ -247,15 +247,6 @@ fn reconcile(log: &Arc<Log>, owned: &Owned, changes: Changes) {
     if !work.recoveries.is_empty() {
         tokio::spawn(recovery::run(Arc::clone(log), owned.recoveries.clone(), work.recoveries));
     }
-}
-
-/// Returns true if the partition is about to lose segments because a client has deleted their records.
-fn deletes_segments(partition: &Partition, info: &PartitionInfo) -> bool {
-    let first = &info.segments[0];
-    let is_trimmed = partition.chain().segments.front().is_some_and(|known| known.number < first.number);
-    // With tiered storage, retention and eviction advance the log start offset too.
-    let is_by_request = info.log_start_offset >= first.base_offset && info.offloaded.is_none();
-    is_trimmed && is_by_request && !INTERNAL_TOPICS.contains(&&*info.topic)
 }
 
 fn follow_last(log: &Arc<Log>, owned: &Owned, partition: &Arc<Partition>, info: PartitionInfo, work: &mut Work) {
