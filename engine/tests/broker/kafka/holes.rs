@@ -127,3 +127,16 @@ fn a_client_that_may_show_markers_gets_none_for_a_hole_at_the_end() {
     assert_eq!(client.produce("t", batch(&["new"], Compression::None)).base_offset, 5);
     assert_eq!(fetch(&mut client, 2), [(5, false)]);
 }
+
+#[test]
+fn such_a_client_does_not_get_the_last_batch_again_from_the_hole_at_its_end() {
+    for compression in [Compression::None, Compression::Gzip] {
+        let (_broker, mut client) = start("", &[]);
+        assert_eq!(append_from(&mut client, "s", partial_batch(0..5, compression)), Ok(5));
+        let count = |offset| {
+            let fetched = client.call(&fetch_request("t", offset, 0), 10).responses.remove(0).partitions.remove(0);
+            records(&fetched).len()
+        };
+        assert_eq!([0, 1, 2, 3, 4].map(count), [2, 2, 0, 0, 0]);
+    }
+}

@@ -13,6 +13,7 @@
 //! with one. This module alone establishes the invariant, so the code that writes the log may leave a hole anywhere.
 //! See `docs/decisions/043-holes.md`.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -91,7 +92,7 @@ pub(super) async fn read_past_holes(
             && match last {
                 LastOffset::Filled => false,
                 LastOffset::Hole => true,
-                LastOffset::Unknown => Box::pin(is_hole(broker, partition, last_offset)).await,
+                LastOffset::Unknown => Box::pin(is_hole(broker, partition, last_offset..end)).await,
             };
 
     if needs_marker {
@@ -106,15 +107,15 @@ pub(super) async fn read_past_holes(
     found
 }
 
-/// Returns true if there is no record at `offset`. Returns false if the read fails.
-async fn is_hole(broker: &Broker, partition: &Arc<Partition>, offset: Offset) -> bool {
+/// Returns true if there is no record at `offsets`. Returns false if the read fails.
+async fn is_hole(broker: &Broker, partition: &Arc<Partition>, offsets: Range<Offset>) -> bool {
     // Ask for plain values, so that the log decompresses the batch within the node's memory limits. With
     // `reply_bytes_max: 0`, the read fails if it finds a record, instead of copying it.
     let request = ReadRequest {
         format: RecordFormat::Plain,
         reply_bytes_max: 0,
         reader: Reader::Client,
-        ..ReadRequest::batches(offset, 1, 1)
+        ..ReadRequest::batches(offsets.start, offsets.end - offsets.start, usize::MAX)
     };
     broker.log.read(partition, request).await.is_ok_and(|read| read.records.count == 0)
 }
@@ -175,10 +176,20 @@ impl PartitionData {
     }
 
     /// Takes back a marker that stands for a hole at the end. The consumer then waits before the hole for the next record.
-    pub(super) fn omit_last_marker(&mut self, isolation: Isolation) {
-        if self.has_added_marker && self.is_at_end(isolation) {
-            self.records.pop();
-            self.has_added_marker = false;
+    pub(super) async fn omit_last_marker(&mut self, broker: &Broker, isolation: Isolation) {
+        if !self.has_added_marker || !self.is_at_end(isolation) {
+            return;
+        }
+        self.records.pop();
+        self.has_added_marker = false;
+
+        // The hole may be the tail of a batch whose records the consumer has passed. If it got that batch again, it
+        // would never wait.
+        if let (Some((partition, end)), Some(source)) = (&self.next, &self.source)
+            && !self.records.is_empty()
+            && is_hole(broker, partition, source.offset..*end).await
+        {
+            self.records.clear();
         }
     }
 

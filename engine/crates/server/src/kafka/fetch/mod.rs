@@ -386,8 +386,8 @@ impl<'a> Fetch<'a> {
         } else {
             read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, reader).await
         };
-        if !self.hides_markers {
-            found.omit_last_marker(self.isolation);
+        if !self.hides_markers && found.has_added_marker {
+            Box::pin(found.omit_last_marker(self.broker, self.isolation)).await;
         }
         if found.code == Code::None {
             found.referral = referral;
