@@ -39,6 +39,8 @@ pub fn read_to_end(client: &mut Client, mut position: i64, isolation: i8, max_by
             return seen;
         };
         assert!(batches(&bytes).all(|(header, _)| !header.is_empty()), "offset {offset} gets an empty batch");
+        let spans: Vec<_> = batches(&bytes).map(|(it, _)| it.base_offset..it.base_offset + it.span() as i64).collect();
+        assert!(spans.windows(2).all(|pair| pair[0].end <= pair[1].start), "franz-go rejects the overlap in {spans:?}");
         for record in records(&fetched).iter().filter(|record| record.offset >= offset) {
             seen.push(if record.control { Marker(record.offset) } else { Record(record.offset) });
             position = record.offset + 1;

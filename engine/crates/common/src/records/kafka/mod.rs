@@ -29,7 +29,7 @@ pub use self::read::{
 };
 pub use self::transactions::{Decision, MARKER_RECORD_BYTES, Producer};
 pub use self::view::{BatchBuilder, Headers, RecordView, are_identical, views};
-pub use self::write::{empty_batch, from_payloads};
+pub use self::write::{empty_batch, from_payloads, without_last_offset};
 use crate::types::Offset;
 
 /// Size of the batch header.

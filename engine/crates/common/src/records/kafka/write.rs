@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-use super::{APPEND_TIME, CRC_END, HEADER_BYTES, place};
+use super::{APPEND_TIME, CRC_END, HEADER_BYTES, Header, place};
 use crate::records::{PREFIX_BYTES, RecordIter};
 use crate::types::Offset;
 
@@ -31,6 +31,15 @@ pub fn empty_batch(offset: Offset, span: u64) -> Vec<u8> {
     batch[HEADER_BYTES - 4..].fill(0);
     end_batch(&mut batch, offset);
     batch
+}
+
+/// Returns a copy of `batch` that spans one offset less. It must have a record, but none at its last offset.
+pub fn without_last_offset(header: &Header, batch: &[u8]) -> Vec<u8> {
+    assert!(header.last_delta > 0, "the batch has no offset to spare");
+    let mut copy = batch.to_vec();
+    copy[23..27].copy_from_slice(&(header.last_delta - 1).to_be_bytes());
+    end_batch(&mut copy, Offset(header.base_offset as u64));
+    copy
 }
 
 /// Writes the header of a batch without a producer into the empty `batch`.

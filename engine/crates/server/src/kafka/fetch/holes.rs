@@ -175,6 +175,24 @@ impl PartitionData {
         last
     }
 
+    /// Shortens the last batch if the added marker is at its last offset. franz-go rejects batches that overlap.
+    pub(super) fn make_room_for_marker(&mut self) {
+        let [.., RecordBytes::Memory(earlier), RecordBytes::Memory(marker)] = &mut self.records[..] else { return };
+        let Some((last, batch)) = kafka::batches(earlier).last() else { return };
+        let last_offset = last.base_offset + last.span() as i64 - 1;
+        if Header::read(marker).is_none_or(|marker| marker.base_offset != last_offset) {
+            return;
+        }
+
+        // The shorter batch goes with the marker, because reading the log again would not return it either.
+        let mut added = kafka::without_last_offset(&last, batch);
+        added.extend_from_slice(marker);
+        let kept_bytes = earlier.len() - batch.len();
+        earlier.truncate(kept_bytes);
+        *marker = added.into();
+        self.records.retain(|chunk| !chunk.is_empty());
+    }
+
     /// Takes back a marker that stands for a hole at the end. The consumer then waits before the hole for the next record.
     pub(super) async fn omit_last_marker(&mut self, broker: &Broker, isolation: Isolation) {
         if !self.has_added_marker || !self.is_at_end(isolation) {

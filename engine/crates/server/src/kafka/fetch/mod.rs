@@ -386,7 +386,9 @@ impl<'a> Fetch<'a> {
         } else {
             read(self.broker, &partition, position, capacity, leader_wait, self.zero_copy, reader).await
         };
-        if !self.hides_markers && found.has_added_marker {
+        if found.has_added_marker && self.hides_markers {
+            found.make_room_for_marker();
+        } else if found.has_added_marker {
             Box::pin(found.omit_last_marker(self.broker, self.isolation)).await;
         }
         if found.code == Code::None {

@@ -81,7 +81,7 @@ pub(super) struct PartitionData {
     pub(super) records: Vec<RecordBytes>,
     /// Number of offsets that were read and have no record.
     pub(super) holes: u64,
-    /// The last of `records` is a marker that stands for a hole, and is not in the log.
+    /// The last of `records` ends with a marker that stands for a hole, and is not in the log.
     pub(super) has_added_marker: bool,
     /// The read that returned `records`, except for an added marker. It is repeated if the records have to be released
     /// from memory before they are sent.
