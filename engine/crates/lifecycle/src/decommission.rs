@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until};
 use walrus_common::injected_bugs;
 use walrus_common::injected_bugs::Bug;
 use walrus_common::types::{NodeId, SegmentUid};
@@ -25,6 +26,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const SEGMENTS_MAX: usize = 256;
 /// Maximum number of segments that are verified at a time: one for each connection that is kept open.
 const CHECKS_MAX: usize = Purpose::Call.idle_max();
+/// Verified segments wait for the next multiple of this, so that their changes are proposed together.
+const PROPOSAL_INTERVAL_MS: u64 = 100;
 
 /// The job that removes departing and surplus replicas from replica sets.
 pub struct DecommissionJob {
@@ -38,12 +41,20 @@ struct Releases {
     log: Arc<Log>,
     verifier: Verifier,
     slots: Semaphore,
+    created: Instant,
+}
+
+impl Releases {
+    fn next_proposals(&self) -> Instant {
+        let elapsed_ms = self.created.elapsed().as_millis() as u64;
+        self.created + Duration::from_millis((elapsed_ms + 1).next_multiple_of(PROPOSAL_INTERVAL_MS))
+    }
 }
 
 impl DecommissionJob {
     pub fn new(log: Arc<Log>) -> Self {
         let verifier = Verifier::new(log.context().config.repair_bytes_per_second);
-        let releases = Arc::new(Releases { log, verifier, slots: Semaphore::new(CHECKS_MAX) });
+        let releases = Arc::new(Releases { log, verifier, slots: Semaphore::new(CHECKS_MAX), created: Instant::now() });
         DecommissionJob { releases, affected: PartitionIndex::default() }
     }
 
@@ -90,6 +101,7 @@ async fn release((releases, uid): (Arc<Releases>, SegmentUid)) -> JobResult {
     let checked = if injected_bugs::is_on(Bug::DecommissionUnchecked) { &own[..] } else { &to };
     let verified = releases.verifier.verify(log, &partition, &info, checked).await;
     drop(slot);
+    sleep_until(releases.next_proposals()).await;
 
     // Meanwhile, the segment may have been deleted, or the operator may have changed the goal.
     match plan(log, uid) {
