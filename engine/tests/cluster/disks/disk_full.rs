@@ -90,7 +90,10 @@ fn a_node_whose_metadata_log_cannot_be_written_exits(kind: FileSystem) {
         }
         shell(&format!("rm .copy/crumb{crumb} && sync -f ."));
     }
-    assert!(node.log().contains("free space on that disk"), "the log has never failed: {}", node.log_tail());
+    // Depending on where the blocks run out, the write that fails is one of the start itself, or the first after it.
+    let has_failed =
+        ["metadata/log: No space left", "free space on that disk"].iter().any(|it| node.log().contains(it));
+    assert!(has_failed, "the log has never failed: {}", node.log_tail());
 
     disk.make_space().expect("space is freed");
     shell("sync -f .");

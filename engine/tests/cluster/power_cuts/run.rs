@@ -61,6 +61,7 @@ pub fn run(plan: &Plan) -> Option<Report> {
 
 /// Like [`run`], but the nodes start with the first of `binaries`, and with the next one after each cut.
 pub fn run_with(plan: &Plan, binaries: &[PathBuf]) -> Option<Report> {
+    let is_this_release = binaries.iter().all(|it| *it == binary());
     let mut binaries = binaries.iter().cycle();
     let mut install_next = |cluster: &mut Cluster| {
         let next = binaries.next().expect("there is a binary");
@@ -115,8 +116,10 @@ pub fn run_with(plan: &Plan, binaries: &[PathBuf]) -> Option<Report> {
         }
     }
     report.violations.extend(transactional.into_iter().flat_map(|load| load.finish(&cluster)));
-    // A partition with transactions is synced, whatever its topic says.
-    report.false_reports.extend(TRANSACTIONAL.iter().filter_map(|topic| cluster.reported_loss(topic)));
+    // A partition with transactions is synced, whatever its topic says, but not at the previous release's level.
+    if plan.durability == Durability::Synced || is_this_release {
+        report.false_reports.extend(TRANSACTIONAL.iter().filter_map(|topic| cluster.reported_loss(topic)));
+    }
     if plan.durability == Durability::Synced || flushed_often {
         report.false_reports.extend(cluster.reported_loss(EMPTY));
     }
