@@ -29,6 +29,8 @@ const NODE: u64 = 1;
 /// A client counts as stuck after this long without a success. The broker needs 5 s of failures, a failover may come
 /// first, and the operator's last answer may be a second old.
 const STUCK_AFTER: Duration = Duration::from_secs(9);
+/// The longest lease that [`STUCK_AFTER`] allows for.
+const LEASE_MAX: Duration = Duration::from_millis(2400);
 /// A fault may take two seconds to stop a client, because a full disk still has the space that it has reserved.
 const FAULT_DURATION: Duration = Duration::from_secs(11);
 
@@ -50,6 +52,7 @@ impl Run {
         self.start_client("operator", watch(Rc::clone(&seen)));
         self.wait_until_healthy(&seen)?;
         let Some(fault) = self.plan.lasting_fault else { return Ok(()) };
+        self.wait_for_short_leases()?;
 
         self.start_client("watched", use_topic(Rc::clone(&seen), fault));
         self.wait_until_served(&seen)?;
@@ -93,6 +96,13 @@ impl Run {
         for host in crashed {
             if is_on { host.crash(&mut self.sim, Loss::Process) } else { host.restart(&mut self.sim) }
         }
+    }
+
+    /// Slow disks may have extended the leases. A failover waits for those, and [`STUCK_AFTER`] does not allow for that.
+    fn wait_for_short_leases(&mut self) -> Result<(), Vec<String>> {
+        let longest = |run: &Run| run.hosts.iter().filter_map(|host| host.probe()).map(|it| it.lease_limit()).max();
+        trace::note("status", format!("the longest lease is {:?}", longest(self)));
+        self.run_until(2 * PROGRESS_TIMEOUT, "the leases are short", false, |run| longest(run) <= Some(LEASE_MAX))
     }
 
     fn wait_until_served(&mut self, seen: &Seen) -> Result<(), Vec<String>> {
